@@ -13,6 +13,8 @@ from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 _SPOOLED_SCRIPT = "slurm_script"
 """The name of a job without --job-name that `sbatch $0` has submitted."""
+_PREEMPTS_EARLY_EXITS = (24, 5)
+"""From this release on, a job that exits within its grace time counts as preempted."""
 _WORKING_STATES = {"ALLOCATED", "MIXED", "IDLE", "COMPLETING", "PLANNED", "RESERVED"}
 
 
@@ -44,7 +46,9 @@ def terms_of(job: SqueueJob) -> NoticeTerms | None:
         mode = configuration.get("PreemptMode", "")
     requeues = "REQUEUE" in mode.upper()
     ends_job = requeues or "CANCEL" in mode.upper()
-    return NoticeTerms(parse_seconds(grace), restarts=requeues) if ends_job else None
+    version = tuple(map(int, re.findall(r"\d+", configuration.get("SLURM_VERSION", ""))[:2]))
+    at_exit = requeues and version >= _PREEMPTS_EARLY_EXITS
+    return NoticeTerms(parse_seconds(grace), requeues, restarts_at_exit=at_exit) if ends_job else None
 
 
 def _terms_of_qos(job: SqueueJob) -> tuple[str, str]:
@@ -89,6 +93,17 @@ def submitted_by(job: SqueueJob, sessions: Collection[int], since: float) -> lis
 
 def cancel(job: SqueueJob) -> None:
     slurm_client.run(f"cancel job {job.name}", "scancel", job.name)
+
+
+def signal_script(job: SqueueJob, name: str, *, with_steps: bool = False) -> None:
+    """Send a signal to a job's batch script. Slurm would cancel a waiting job at SIGKILL."""
+    words = ("scancel", "--state=RUNNING", "--full" if with_steps else "--batch", f"--signal={name}")
+    slurm_client.run(f"signal job {job.name}", *words, job.name)
+
+
+def kill_wait() -> int:
+    """Return the seconds between Slurm's SIGTERM and its SIGKILL when it ends a job."""
+    return parse_seconds(slurm_queue.configuration().get("KillWait", ""))
 
 
 def nodes_stay(job: SqueueJob) -> bool:

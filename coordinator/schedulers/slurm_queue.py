@@ -184,17 +184,6 @@ def single_job(number: int) -> SqueueJob | None:
     return next((job for job in jobs if job.number == number), None)
 
 
-def running_steps(*numbers: int) -> dict[int, dict[str, str]]:
-    """Return the hostlist of each step that srun has started, by job and step; of all jobs by default."""
-    steps: dict[int, dict[str, str]] = {}
-    selection = [f"--jobs={','.join(map(str, numbers))}"] if numbers else []
-    for job, name, hostlist in rows(("JobID", "StepID", "Nodes"), "--steps", *selection):
-        step = name.partition(".")[2]
-        if step[:1].isdecimal():
-            steps.setdefault(_number(job), {})[step] = hostlist
-    return steps
-
-
 def unended_jobs() -> list[SqueueJob]:
     """Return all jobs that run or wait. That costs the controller much more than `jobs_not_ended`."""
     jobs = map(parse_job, rows(_FIELDS, "--states=all"))

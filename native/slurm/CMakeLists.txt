@@ -6,4 +6,4 @@ install(TARGETS cw-task RUNTIME DESTINATION cw_snapshot/native)
 
 # A plugin fits only one release of Slurm, so each site builds it: `cw-snapshot cluster plugin`.
 install(FILES spank.c added_variables.h ../criu_cow/init/io_uring_filter.c ../criu_cow/init/io_uring_filter.h
-        DESTINATION cw_snapshot/native/slurm-plugin)
+        moved_script.h DESTINATION cw_snapshot/native/slurm-plugin)

@@ -9,7 +9,9 @@
 #define _GNU_SOURCE
 #include "added_variables.h"
 #include "io_uring_filter.h"
+#include "moved_script.h"
 
+#include <dirent.h>
 #include <fcntl.h>
 #include <fnmatch.h>
 #include <slurm/slurm.h>
@@ -17,6 +19,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -39,7 +42,6 @@ static const struct {
 	{ "container", "--container*", "#SBATCH*--container*" },
 	{ "container", "?(*/)@(apptainer|singularity|enroot|podman|shifter)", "" },
 	{ "terminal", "--pty*", "" },
-	{ "mpi", "?(--mpi=)@(pmi2|pmix*)", "" },
 };
 
 static char choice[16] = "default";
@@ -61,6 +63,10 @@ int slurm_spank_init(spank_t spank, int argc, char **argv)
 		1, 0, choose
 	};
 
+	if (spank_context() == S_CTX_LOCAL)
+		cw_follow_moved_script();
+	else if (spank_context() == S_CTX_ALLOCATOR)
+		unsetenv(CW_HOST_VARIABLE);
 	spank_option_register(spank, &option);
 	return 0;
 }
@@ -193,6 +199,31 @@ static uint32_t number(spank_t spank, spank_item_t item)
 	return value;
 }
 
+/* Slurm's PMIx plugin leaks its TCP listener into every task (net_stream_listen of src/common/net.c). No task
+ * uses it, and two tasks that share a socket can't be restored. */
+static void close_listeners_at_exec(void)
+{
+	DIR *folder = opendir("/proc/self/fd");
+
+	for (struct dirent *entry; folder && (entry = readdir(folder));) {
+		int fd = atoi(entry->d_name), listens = 0, family = 0;
+		getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &listens, &(socklen_t){ sizeof(listens) });
+		getsockopt(fd, SOL_SOCKET, SO_DOMAIN, &family, &(socklen_t){ sizeof(family) });
+		if (fd > STDERR_FILENO && listens && (family == AF_INET || family == AF_INET6))
+			fcntl(fd, F_SETFD, FD_CLOEXEC);
+	}
+	if (folder)
+		closedir(folder);
+}
+
+static void note_host(spank_t spank)
+{
+	char host[HOST_NAME_MAX + 1] = "";
+
+	if (!gethostname(host, HOST_NAME_MAX))
+		spank_setenv(spank, CW_HOST_VARIABLE, host, 1);
+}
+
 int slurm_spank_task_init_privileged(spank_t spank, int argc, char **argv)
 {
 	uint32_t job = number(spank, S_JOB_ID), step = number(spank, S_JOB_STEPID);
@@ -209,6 +240,10 @@ int slurm_spank_task_init_privileged(spank_t spank, int argc, char **argv)
 		*state ? spank_setenv(spank, STATE, state, 1) : spank_unsetenv(spank, STATE);
 	}
 	wraps = strtoul(state, NULL, 10) == job && (step == SLURM_BATCH_SCRIPT || step <= SLURM_MAX_NORMAL_STEP_ID);
+	if (wraps)
+		close_listeners_at_exec();
+	if (wraps && step == SLURM_BATCH_SCRIPT)
+		note_host(spank);
 	/* Only root can add a filter without no_new_privs, which would disable setuid programs. */
 	if (wraps && !geteuid())
 		cw_deny_io_uring();

@@ -16,11 +16,11 @@ REASONS = {
     "no-requeue": "#SBATCH --no-requeue\nsrun sleep 600",
     "own-signal": "#SBATCH --signal=USR1@60\nsrun sleep 600",
     "opted-out": "srun --snapshot=off sleep 600",
-    "mpi": "SLURM_MPI_TYPE=pmi2 srun sleep 600",
+    "mpi": "srun --mpi=pmi2 sleep 600",
     "input": "srun sleep 600 <count.py",
     "output": "srun sleep 600 >results.csv",
     "piped-output": "best=$(srun sleep 600 | grep loss)",
-    "between-steps": "sleep 600\nsrun true",
+    "between-steps": "#SBATCH --nodes=2\nsleep 600\nsrun true",
     "takes-fail": "srun python3 -c 'import os, time; os.pidfd_open(os.getppid()); time.sleep(600)'",
 }
 METRICS = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9465/metrics').read().decode())"

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.coordinator.records.jobs.standbys import pid_of
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
-from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, STEP_LAUNCHER, has_mpi_client, step_of
 
 
 class SlurmTaskRefusedError(CwError):
@@ -40,8 +42,28 @@ def check_mpi(record: JobRecord | None) -> None:
     wrapper = _wrapper_of(record)
     if wrapper and has_mpi_client(wrapper, environment_of(wrapper)):
         raise SlurmTaskRefusedError(
-            why="is connected to Slurm's MPI server", fix="give srun --mpi=none, unless the job uses MPI."
+            why="is connected to Slurm's MPI server", fix="let the job write checkpoints of its own."
         )
+
+
+def check_steps(record: JobRecord | None) -> None:
+    """Refuse a batch script that waits for a step, which would be gone after a restore.
+
+    The runner gives such a script up, but only seconds later. Call this again in the pause.
+    """
+    wrapper = _wrapper_of(record)
+    step = step_of(wrapper) if wrapper else None
+    if record is None or step is None or step.step != BATCH:
+        return
+    pending = [record.root_pid]
+    while pending:
+        pid = pending.pop()
+        with dropping(procfs.ProcessGoneError):
+            if procfs.read_stat(pid).comm == STEP_LAUNCHER:
+                raise SlurmTaskRefusedError(
+                    why="is a batch script that runs srun", fix="take the step that srun has started."
+                )
+            pending += procfs.children(pid)
 
 
 def _wrapper_of(record: JobRecord | None) -> int | None:

@@ -175,6 +175,7 @@ class TakeParticipant(Participant):
         slurm_refusals.check_signal(self._record)
         pod_refusals.check_signal(self._record)
         slurm_refusals.check_mpi(self._record)
+        slurm_refusals.check_steps(self._record)
         tree = trees.find(self._root)
         self._root_start = procfs.read_stat(self._root).starttime
         if self._record and mirror_budget(self._record.labels):
@@ -357,8 +358,9 @@ class TakeParticipant(Participant):
 
     def _skeleton(self) -> DumpResult:
         self._tree_take.skeleton()
-        # The job may have got its stop signal since preflight.
+        # The job may have got its stop signal since preflight, or have started a step.
         slurm_refusals.check_signal(self._record)
+        slurm_refusals.check_steps(self._record)
         pod_refusals.check_signal(self._record)
         return {**self._tree_take.drain.facts, "unread_terminals": self._tree_take.unread_terminals()}
 

@@ -12,6 +12,8 @@ from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import MOST_PO
 ReasonTexts = Mapping[str, tuple[str, str]]
 """The reason and the fix, by code."""
 STEPS_TALK = "steps-talk"
+BETWEEN_STEPS = "between-steps"
+MPI = "mpi"
 MOST_TASKS = 4096
 MOST_STEPS = 1000
 MOST_STEPS_AT_ONCE = 64
@@ -79,7 +81,10 @@ SLURM_TEXTS = _COMMON_TEXTS | {
     "interactive": ("nothing would start it again", "submit it with sbatch"),
     "heterogeneous": ("it is heterogeneous", "submit it as one component, without `:` or hetjob"),
     "terminal": ("it has a terminal", "leave out --pty"),
-    "mpi": ("its tasks are connected to Slurm's MPI server", "give srun --mpi=none, unless it uses MPI"),
+    MPI: (
+        "its tasks are connected to Slurm's MPI server",
+        "if it uses no MPI, give srun --mpi=none; if it does, let it write checkpoints of its own",
+    ),
     "container": ("it runs in a container", f"start it through cw-standby; see {_SCRIPTS_REFERENCE}"),
     "input": ("srun passes it input, which would begin again", "let the program open the file itself"),
     "output": ("its script would empty the file with its results", "write `>>`, or name the file *.log"),
@@ -87,7 +92,7 @@ SLURM_TEXTS = _COMMON_TEXTS | {
         "a program reads its output, and would get only the rest",
         "append the output to a file, and read that",
     ),
-    "between-steps": ("its script is before or between its steps", "start long work with srun"),
+    BETWEEN_STEPS: ("its script is before or between its steps", "start long work with srun"),
     "tasks-ended": ("some tasks of its step have ended", "let all tasks run to the step's end"),
     "too-many": (
         f"it is past a limit: {MOST_TASKS} tasks a step, {MOST_STEPS} steps, or {MOST_STEPS_AT_ONCE} at once",

@@ -1,7 +1,7 @@
 """Adopts the steps of unchanged Slurm jobs: records each new step as a job of ours, which policies then take.
 
 Our Slurm plugin starts each task of a step behind the wrapper cw-task. The batch script itself counts as the
-step `BATCH`, which is adopted only if the script starts no other steps.
+step `BATCH`, which is adopted only while the script runs no other steps.
 
 An unchanged job knows nothing of cw-snapshot. A step is one `srun`, and an attempt is one run of the Slurm
 job between requeues. After each poll of Slurm's queue, `StepAdopter.look`:
@@ -18,13 +18,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import partial
 from itertools import count
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME, StepSurvey, survey_steps
-from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
@@ -54,7 +52,7 @@ _ASK_AGAIN_SECONDS = 20
 _TRANSIENT_REASONS = (
     "piped-output",
     "no-agent",
-    "between-steps",
+    reasons.BETWEEN_STEPS,
     "tasks-ended",
     "too-many",
     "own-wrapper",
@@ -65,6 +63,8 @@ _TRANSIENT_REASONS = (
 )
 """The reasons against protecting a step that may go away, so that its nodes are asked again."""
 _JOBS_AT_ONCE = 16
+_SCRIPT_START_SECONDS = 3
+"""Most scripts reach their first srun within this time, and would be adopted only to be given up."""
 
 
 @dataclass(slots=True)
@@ -74,8 +74,8 @@ class SelectedJob:
     job: SqueueJob
     rule: FleetRule
     record: SlurmJobRecord
-    steps: Mapping[str, str]
-    """The hostlist of each step that srun has started."""
+    steps: Sequence[str]
+    """The numbers of the running steps that srun has started, oldest first."""
     stopped_steps: set[str] = field(default_factory=set)
     """The steps that a take has stopped. Their tasks wait for a requeue."""
 
@@ -104,35 +104,38 @@ class StepAdopter:
             name: asked_at for name, asked_at in self._asked_at.items() if now - asked_at < _ASK_AGAIN_SECONDS
         }
         active = self._jobs.listed()
-        steps_to_ask = [(selected, dict(self._steps_to_ask(selected, active))) for selected in selected_jobs]
+        steps_to_ask = [(selected, list(self._steps_to_ask(selected, active))) for selected in selected_jobs]
         jobs_to_review = [(selected, steps) for selected, steps in steps_to_ask if steps]
 
         questions = {}
         for selected, steps in jobs_to_review:
-            for step, hostlist in steps.items():
-                questions[f"{selected.job.number}.{step}"] = (selected.job.uid, node_lists.parse(hostlist))
-        # Only the script's node sees where a step's output goes.
-        for selected, _ in jobs_to_review:
-            questions[f"{selected.job.number}.{BATCH}"] = (selected.job.uid, [selected.job.batch_host])
+            job = selected.job
+            # All the job's nodes are asked, since some may not have reported the step yet, or have no agent.
+            questions |= {f"{job.number}.{step}": (job.uid, job.nodes) for step in (*steps, BATCH)}
+            if selected.steps:  # only the script's node sees where a step's output goes
+                questions[f"{job.number}.{BATCH}"] = (job.uid, [job.batch_host])
         surveys = survey_steps(cluster, questions)
         self._asked_at |= dict.fromkeys(surveys, now)
         prefix = id_prefix(cluster_name)
 
-        def review_job(selected: SelectedJob, steps: Mapping[str, str]) -> None:
+        def review_job(selected: SelectedJob, steps: Sequence[str]) -> None:
             script_reason = surveys[f"{selected.job.number}.{BATCH}"].reason
             for step in steps:
                 name = f"{selected.job.number}.{step}"
                 if script_reason and script_reason.code == "piped-output":
                     surveys[name].reason = surveys[name].reason or script_reason
                 with isolate_job_errors(f"{name} of Slurm", self._log):
+                    # A step that somebody has started from outside, to look at the job, is not the script's.
+                    if step != BATCH and (surveys[name].tasks or script_reason):
+                        self._abandon_script(selected)
                     self._review(selected, step, surveys[name], cluster, prefix + name)
 
         with runtime.thread_pool(_JOBS_AT_ONCE) as pool:
             for selected, steps in jobs_to_review:
                 pool.submit(review_job, selected, steps)
 
-    def _steps_to_ask(self, selected: SelectedJob, active: set[str]) -> Iterator[tuple[str, str]]:
-        """Yield the steps whose nodes must be asked, with their hostlists.
+    def _steps_to_ask(self, selected: SelectedJob, active: set[str]) -> Iterator[str]:
+        """Yield the steps whose nodes must be asked.
 
         :param active: the ids of our jobs that the cluster's store lists as active.
         """
@@ -142,11 +145,12 @@ class StepAdopter:
             step.step for step in record.steps if (step.attempt, step.state) == (record.attempt, "finished")
         }
         # One more than the limit, so that the excess gets reported.
-        steps = dict(list(selected.steps.items())[: reasons.MOST_STEPS_AT_ONCE + 1])
+        steps = list(selected.steps)[: reasons.MOST_STEPS_AT_ONCE + 1]
         has_adopted_srun_step = any(step != BATCH for step in job_id_by_step)
-        if not has_adopted_srun_step:
-            steps[BATCH] = selected.job.batch_host
-        for step, hostlist in steps.items():
+        is_starting = 0 <= runtime.time() - selected.job.started < _SCRIPT_START_SECONDS
+        if not has_adopted_srun_step and (selected.job.preempted or not is_starting):
+            steps.append(BATCH)
+        for step in steps:
             if step in finished or job_id_by_step.get(step) in active:
                 continue
             reason = record.reasons.get(step)
@@ -155,7 +159,7 @@ class StepAdopter:
             is_due = is_urgent or f"{record.number}.{step}" not in self._asked_at
             may_be_protectable = not reason or (reason.code in _TRANSIENT_REASONS and is_due)
             if may_be_protectable:
-                yield step, hostlist
+                yield step
 
     def _review(
         self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, name: str
@@ -166,8 +170,6 @@ class StepAdopter:
             if any(task["is_saved"] for task in survey.tasks):
                 selected.stopped_steps.add(step)
             return
-        if step != BATCH and survey.tasks:
-            self._abandon_script(selected)
         # The restorer records a step that it resumes. But the cluster's store may have lost that.
         known_id = survey.tasks[0].get("job", "") if survey.tasks else ""
         states = ("started", "restored") if known_id else ("started",)
@@ -185,9 +187,8 @@ class StepAdopter:
     def _abandon_script(self, selected: SelectedJob) -> None:
         """Stop protecting the batch script. One that starts steps must run from its top after a requeue."""
         for script in (step for step in selected.record.unfinished if step.step == BATCH):
-            self._tracker.stop([script])
-            edit = partial(SlurmJobRecord.end_step, job=script.id, state="abandoned")
-            selected.record = self._documents.change(selected.record, edit)
+            reason = UnprotectedReason(reasons.BETWEEN_STEPS)
+            selected.record = give_up_step(self._documents, self._jobs, selected.record, script, reason)
 
     def _unused_id(self, record: SlurmJobRecord, name: str) -> str:
         """Return the job id for a new step: `name`, or `name-N`.
@@ -269,10 +270,44 @@ class StepAdopter:
         count_starts_anew(self._documents.store, selected.record)
 
 
+def give_up_step(
+    documents: SlurmDocuments,
+    jobs: ClusterJobStore,
+    record: SlurmJobRecord,
+    step: ProtectedStep,
+    reason: UnprotectedReason,
+) -> SlurmJobRecord:
+    """Stop protecting an adopted step, so that it starts from the top after a requeue. Return the record."""
+
+    def edit(stored: SlurmJobRecord) -> None:
+        save = stored.saves.get(step.step)
+        if save and save.state.is_saved:  # its tasks wait for our requeue
+            return
+        stored.end_step(step.id, "abandoned")
+        stored.reasons[step.step] = reason
+
+    record = documents.change(record, edit)
+    job = jobs.find(step.id)
+    if job and not job.stopped and all(other.id != step.id for other in record.unfinished):
+        jobs.mark_stopped(job)
+    return record
+
+
 def _is_half_adopted(job: ClusterJob, record: SlurmJobRecord) -> bool:
     """Return whether a job of ours that no step names was left by a runner that has died in `_adopt`."""
     is_of_this_attempt = datetime.fromisoformat(job.started).timestamp() >= record.started
     return bool(job.should_run) and job.owner == of_uid(record.uid) and is_of_this_attempt
+
+
+def _why_script_waits(selected: SelectedJob) -> UnprotectedReason | None:
+    """Return why a batch script that runs no step now is not protected itself."""
+    record = selected.record
+    if len(selected.job.nodes) > 1:
+        return UnprotectedReason(reasons.BETWEEN_STEPS, "a job of several nodes is saved only by its steps")
+    has_other_steps = any(unfinished.step != BATCH for unfinished in record.unfinished)
+    if has_other_steps or record.has_left_resumed_script:
+        return UnprotectedReason(reasons.BETWEEN_STEPS)
+    return None
 
 
 def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedReason | None:
@@ -282,7 +317,8 @@ def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> Un
     script_reason = record.reasons.get(BATCH)
     if script_reason and script_reason.code == reasons.STEPS_TALK:
         return script_reason
-    if survey.silent:
+    # A silent node may not be among the step's. Without any step, it may have the only one.
+    if survey.silent and (step == BATCH or not survey.is_complete):
         return UnprotectedReason("no-agent", compress(survey.silent))
 
     reason = survey.reason
@@ -295,10 +331,9 @@ def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> Un
     if reason:
         return reason
 
-    if step == BATCH:
-        has_other_steps = any(unfinished.step != BATCH for unfinished in record.unfinished)
-        if len(selected.job.nodes) > 1 or has_other_steps:
-            return UnprotectedReason("between-steps")
+    script_obstacle = _why_script_waits(selected) if step == BATCH else None
+    if script_obstacle:
+        return script_obstacle
     has_too_many_steps = (
         len(record.steps) >= reasons.MOST_STEPS or len(record.running) >= reasons.MOST_STEPS_AT_ONCE
     )

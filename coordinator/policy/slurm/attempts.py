@@ -68,7 +68,7 @@ class AttemptTracker:
     def follow(self, job: SqueueJob, record: SlurmJobRecord | None, steps: Collection[str]) -> SlurmJobRecord:
         """Create or update the record of a running job, and return it.
 
-        :param record: must have been read before Slurm listed `steps`. Only then is a recorded step that is
+        :param record: must have been read before `steps` were found. Only then is a recorded step that is
             missing from them known to have ended.
         """
         if record and is_of_another_job(record, job):

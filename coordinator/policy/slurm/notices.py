@@ -66,6 +66,7 @@ def ask_for_saves(
             stored.note_cause(RequeueCause.PREEMPTION)
         for step in new_steps:
             save = StepSave(SaveState(notice), rule.policy, reason, is_restarted, options.has_before_hooks)
+            save.restarts_at_exit = bool(job.preempted and terms and terms.restarts_at_exit)
             stored.saves.setdefault(step, save)
 
     return documents.change(record, add)

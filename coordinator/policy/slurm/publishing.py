@@ -52,10 +52,6 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
         warnings.append(
             "sacct misses resumed tasks; set JobAcctGatherType=jobacct_gather/cgroup in slurm.conf"
         )
-    if "enable_stepmgr" in slurm_conf.get("SlurmctldParameters", ""):
-        warnings.append(
-            "steps that `squeue --steps` omits are not protected; remove enable_stepmgr from slurm.conf"
-        )
     return FleetDocument(rules, repository if document.store else "", obstacle, warnings if rules else [])
 
 

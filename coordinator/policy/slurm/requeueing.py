@@ -8,20 +8,21 @@ Invariant: a requeue cuts no step's grace time short, and does not make a job ru
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME, StepSurvey, survey_steps
-from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
 from cw_snapshot.coordinator.policy.jobs.state import read_stats
+from cw_snapshot.coordinator.policy.slurm.notices import preemption_notice
+from cw_snapshot.coordinator.policy.slurm.steps import steps_of_job
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState, returns
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
@@ -93,6 +94,8 @@ class JobRequeuer:
         self._log = log
         self._has_snapshot: dict[str, bool] = {}
         self._requeued_at = 0.0
+        self._kills_script_at = 0.0
+        """If the script was told to end, so that Slurm requeues the job: when it is killed."""
         self._sessions: list[int] = []
         """Those of the batch script."""
         self._saves: list[StepSave] = []
@@ -108,12 +111,16 @@ class JobRequeuer:
         :raises CwError: Slurm or the cluster's store is away.
         """
         job = slurm_queue.single_job(self._job.number)
+        is_same_attempt = job and job.runs and job.attempt == self._job.attempt
+        if self._kills_script_at and is_same_attempt:
+            if runtime.time() >= self._kills_script_at:
+                slurm_preemption.signal_script(self._job, "KILL")
+            return False
         if self.has_requeued:
             return self._yield_to_script(job)
         record = self._documents.find(self._job.number, self._job.uid)
         if record and record.attempt == self._job.attempt:
             self._saves = list(record.saves.values())
-        is_same_attempt = job and job.runs and job.attempt == self._job.attempt
         if not (job and record and is_same_attempt) or record.save == "failed":
             return self._follow_slurm(job)  # Slurm, the job's handler or another saver was faster
 
@@ -154,7 +161,7 @@ class JobRequeuer:
         """Return whether the job has submitted a successor since its notice, and leave it to Slurm if so. The
         successor goes on from the job's own checkpoint.
         """
-        scripts = self._survey({BATCH: job.batch_host}).values()
+        scripts = self._survey({BATCH: [job.batch_host]}).values()
         self._sessions = [
             number for survey in scripts for task in survey.tasks for number in task.get("sessions", ())
         ]
@@ -186,12 +193,12 @@ class JobRequeuer:
         return record
 
     def _decide(self, job: SqueueJob, record: SlurmJobRecord) -> RequeueDecision:
-        hostlists = slurm_queue.running_steps(job.number).get(job.number, {})
+        nodes_by_step = steps_of_job(self._documents.store, job)
         noticed = [step for step in record.running if step.step in record.saves]
         # Another step's saver, or the runner, is about to ask for this one's save.
         lacks_save = len(noticed) < len(record.running)
         others_need_grace_time = lacks_save or bool(
-            job.preempted and hostlists.keys() - record.protected_numbers
+            job.preempted and nodes_by_step.keys() - record.protected_numbers
         )
         if not noticed:
             # A requeued script has not yet reached its unfinished step, whose snapshot is still current.
@@ -205,7 +212,12 @@ class JobRequeuer:
         alive = [
             step.step for step in noticed if record.saves[step.step].state.stage is not SaveStage.STOPPED
         ]
-        surveys = self._survey({step: (hostlists | {BATCH: job.batch_host}).get(step, "") for step in alive})
+        surveys = self._survey(
+            {
+                step: [job.batch_host] if step == BATCH else nodes_by_step.get(step, job.nodes)
+                for step in alive
+            }
+        )
         steps = []
         for step in noticed:
             save = record.saves[step.step]
@@ -219,14 +231,10 @@ class JobRequeuer:
         decision = after_saves(steps, others_need_grace_time=others_need_grace_time, now=runtime.time())
         return RequeueDecision.WAIT if lacks_save and decision is RequeueDecision.LEAVE else decision
 
-    def _survey(self, hostlists: Mapping[str, str]) -> dict[str, StepSurvey]:
+    def _survey(self, nodes_by_step: Mapping[str, Sequence[str]]) -> dict[str, StepSurvey]:
         assert self._settings.cluster is not None
         job = self._job
-        questions = {
-            f"{job.number}.{step}": (job.uid, node_lists.parse(hostlist))
-            for step, hostlist in hostlists.items()
-            if hostlist
-        }
+        questions = {f"{job.number}.{step}": (job.uid, nodes) for step, nodes in nodes_by_step.items()}
         surveys = survey_steps(Cluster.load(self._settings.cluster), questions) if questions else {}
         return {name.partition(".")[2]: survey for name, survey in surveys.items()}
 
@@ -257,10 +265,32 @@ class JobRequeuer:
 
         self._documents.change(record, conclude)
         began = runtime.time()
-        slurm_queue.requeue(job)
+        if not self._end_script(job, record):
+            slurm_queue.requeue(job)
         self._requeued_at = began
         is_saved = all(save.state.is_saved for save in record.saves.values())
         self._log(f"Slurm job {job.name}: {'saved and requeued' if is_saved else 'not saved, but requeued'}")
+
+    def _end_script(self, job: SqueueJob, record: SlurmJobRecord) -> bool:
+        """Give the script the signals of a requeue, if its exit makes Slurm requeue it. Return whether so.
+
+        Since 24.05, Slurm marks a job at its notice, and only that exit removes the mark (GRACE_PREEMPT in
+        src/slurmctld/job_mgr.c). After `scontrol requeue`, the job would be requeued again when it has
+        finished, and run from the top.
+        """
+        if not job.preempted:
+            return False
+        saves = list(record.saves.values())
+        terms = None if saves else slurm_preemption.terms_of(job)
+        restarts_at_exit = terms.restarts_at_exit if terms else any(save.restarts_at_exit for save in saves)
+        notice = saves[0].state.notice if saves else preemption_notice(job, has_handler=False)
+        # At the end of the grace time, the script would get no time for its handler.
+        if not restarts_at_exit or runtime.time() >= notice.requeues_by:
+            return False
+        kills_at = min(runtime.time() + slurm_preemption.kill_wait(), notice.requeues_by)
+        slurm_preemption.signal_script(job, "TERM", with_steps=BATCH not in record.saves)
+        self._kills_script_at = kills_at
+        return True
 
     def _yield_to_script(self, job: SqueueJob | None) -> bool:
         """Cancel the requeued job if it has submitted its script again, as at the requeue's SIGTERM. Return

@@ -1,6 +1,7 @@
 """Looks again at adopted steps, for what may appear only after a step's start.
 
 - A handler for SIGTERM, which doubles the grace time that the step's save needs.
+- A connection to Slurm's MPI server, which a requeue replaces. Such a step is left to run as without us.
 - A TCP connection to another step, or to the batch script. Each step is saved at an instant of its own, so a
   restore would reset that connection, and the job would fail. Such a job is left to run as without us.
 """
@@ -12,12 +13,11 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.slurm_steps import connections_of_steps, survey_steps
-from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, connections_of_steps, survey_steps
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.policy.fleet.reasons import STEPS_TALK
+from cw_snapshot.coordinator.policy.fleet.reasons import MPI, STEPS_TALK
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
-from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob
+from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob, give_up_step
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
@@ -98,7 +98,16 @@ class StepReviewer:
             }
             with isolate_job_errors(f"{selected.job.name} of Slurm", self._log):
                 self._documents.change_if_needed(selected.record, partial(_note_handlers, handlers=handlers))
+                self._give_up_mpi(selected, surveys)
         self._find_talk([selected for selected in due if not selected.record.running_step(BATCH)], cluster)
+
+    def _give_up_mpi(self, selected: SelectedJob, surveys: Mapping[str, StepSurvey]) -> None:
+        """Give up the steps that have begun to use MPI. A program may need minutes to reach MPI_Init."""
+        for step in selected.record.running:
+            reason = surveys[f"{selected.job.number}.{step.step}"].reason
+            if reason and reason.code == MPI:
+                self._log(f"{step.id}: no longer protected, since it uses MPI")
+                give_up_step(self._documents, self._jobs, selected.record, step, reason)
 
     def _due(self, selected_jobs: Sequence[SelectedJob]) -> list[SelectedJob]:
         now = runtime.monotonic()
@@ -153,11 +162,9 @@ class StepReviewer:
 def _questions(selected_jobs: Sequence[SelectedJob]) -> _Questions:
     questions: _Questions = {}
     for selected in selected_jobs:
-        hostlists = {**selected.steps, BATCH: selected.job.batch_host}
+        job = selected.job
         for step in selected.record.running:
-            if step.step in hostlists:
-                nodes = node_lists.parse(hostlists[step.step])
-                questions[f"{selected.job.number}.{step.step}"] = (selected.job.uid, nodes)
+            questions[f"{job.number}.{step.step}"] = (job.uid, job.nodes)
     return questions
 
 

@@ -1,8 +1,8 @@
 """The leading runner's loops for Slurm jobs that know nothing of cw-snapshot.
 
-- `_look` polls the queue, with three requests at most, whatever its size. It updates our records of Slurm's
-  jobs (`attempts.py`), and adopts each new step as a job of ours (`adoption.py`). It supervises the save of a
-  job that is about to lose its nodes (`saving.py`).
+- `_look` polls the queue, with three requests at most, whatever its size, and reads the agents' reports of
+  steps (`steps.py`). It updates our records of Slurm's jobs (`attempts.py`), and adopts each new step as a
+  job of ours (`adoption.py`). It supervises the save of a job that is about to lose its nodes (`saving.py`).
 - `_send_rules` sends the nodes the `FleetDocument`: the rules by which our Slurm plugin selects jobs.
   `_look` does nothing until this loop has computed them.
 - `_review` looks again at the adopted steps (`reviews.py`), and asks on which terms Slurm preempts them.
@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.policy.slurm.attempts import JOBS_IN_A_LOOK, Attemp
 from cw_snapshot.coordinator.policy.slurm.rebuilding import RecordRebuilder, may_be_behind
 from cw_snapshot.coordinator.policy.slurm.reviews import StepReviewer
 from cw_snapshot.coordinator.policy.slurm.steering import SlurmSteerer
+from cw_snapshot.coordinator.policy.slurm.steps import steps_of_fleet
 from cw_snapshot.coordinator.policy.slurm.terms import NoticeTermsReader
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, SlurmFacts, by_slurms_facts, view_of
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor, TaskExecutor
@@ -46,6 +47,7 @@ from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, id_prefix
 from cw_snapshot.coordinator.records.slurm.saves import SaveReport, take_reports
+from cw_snapshot.coordinator.records.slurm.step_reports import ReportedSteps, delete_old_reports
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.records.store_check import RENEW_SECONDS, StoreChecker
 from cw_snapshot.coordinator.records.unprotected import read_node_faults
@@ -234,6 +236,7 @@ class SlurmWatcher:
         def open_audited() -> Repository:
             return audit.audit_deletions(self._settings, open_repository(self._settings))
 
+        delete_old_reports(self._documents.store, runtime.time())
         for snapshot in expiry.expire(self._documents, open_audited, runtime.time()):
             self._log(f"deleted {snapshot}: its Slurm job has ended {KEPT.days} days ago")
 
@@ -312,7 +315,9 @@ class SlurmWatcher:
             leaders_state.confirm()  # raises if another runner leads by now
         # Read in this order. Then a recorded step that is missing while its job runs has ended by itself.
         records = self._documents.jobs()
-        steps = slurm_queue.running_steps() if fleet.rules else {}
+        steps = ReportedSteps({}, 0)
+        if fleet.rules:
+            steps = steps_of_fleet(self._documents.store, self._cluster(), records.values())
         queue = {job.number: job for job in slurm_queue.active_jobs()}
         self._problems.clear()
         self._tracker.note_queue(queue.values(), records)
@@ -337,7 +342,7 @@ class SlurmWatcher:
         fleet: FleetDocument,
         queue: Mapping[int, SqueueJob],
         records: Mapping[int, SlurmJobRecord],
-        steps: Mapping[int, Mapping[str, str]],
+        steps: ReportedSteps,
     ) -> list[SelectedJob]:
         """Return the running jobs that a rule selects, with their records brought up to date."""
         selected = []
@@ -359,7 +364,7 @@ class SlurmWatcher:
                 new_job_count += 1
                 if new_job_count > JOBS_IN_A_LOOK:
                     continue
-            own_steps = steps.get(job.number, {})
+            own_steps = list(steps.of_job(job.number, job.nodes))
             with isolate_job_errors(f"{job.name} of Slurm", self._problems.append):
                 record = self._tracker.follow(job, records.get(job.number), own_steps)
                 selected.append(SelectedJob(job, rule, record, own_steps))

@@ -52,6 +52,8 @@ class NoticeTerms:
     """Whether the scheduler starts the job again if we have not saved it."""
     is_added: bool = False
     """Whether that time is all ours, on top of the job's own, as a wrapped pod's `saveSeconds` are."""
+    restarts_at_exit: bool = False
+    """Whether it also does so if the job exits within the grace time."""
 
 
 @dataclass(frozen=True, slots=True)

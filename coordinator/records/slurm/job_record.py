@@ -125,6 +125,8 @@ class StepSave:
     """Whether the policy runner has yet to run the policy's `before` hooks."""
     sessions: list[int] = field(default_factory=list)
     """The session ids in the step's first task, from which its handler may submit a successor."""
+    restarts_at_exit: bool = False
+    """Whether Slurm requeues the job as soon as its script exits."""
 
 
 @dataclass(slots=True)
@@ -237,6 +239,14 @@ class SlurmJobRecord:
         """The numbers of this attempt's steps that get snapshots, or wait for their restore."""
         waiting = {number for number, start in self.starts.items() if start.outcome != "anew"}
         return waiting | {step.step for step in self.running}
+
+    @property
+    def has_left_resumed_script(self) -> bool:
+        """Whether the batch script was resumed in this attempt, and has started a step since."""
+        start = self.starts.get(BATCH)
+        if start is None or start.outcome != "resumed":
+            return False
+        return any(step.id == start.id and step.state == "abandoned" for step in self.steps)
 
     def has_restored(self, number: str) -> bool:
         """Return whether a restore of this step has begun in this attempt, and has not been undone."""

@@ -10,29 +10,21 @@ import os
 import re
 import stat
 from collections.abc import Mapping
-from functools import partial
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.legacy.slurm_scripts import would_fail_at_step
 from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.credentials import call_as, of_account
 from cw_snapshot.snapshot.runtimes import sandboxes
-from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client, uid_of
+from cw_snapshot.snapshot.runtimes.slurm_tasks import STEP_LAUNCHER, has_mpi_client
 
 _STATE_VARIABLE = "SLURM_CW_SNAPSHOT"
-_LAUNCHER = re.compile(rb"(?m)^(?![ \t]*#).*?\b(srun|mpirun|mpiexec)\b")
-"""Matches a script's line up to a program that starts steps, unless the line is a comment."""
 _LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")
 _MPI_DAEMONS = ("orted", "prted", "hydra_")
 _LOG_NAMES = (".log", ".out", ".err", "/log", "/log.txt")
 _STDOUT = 1
-_BASH_SCRIPT_FD = 255
-_DASH_SCRIPT_FD = 10
-_SCRIPT_FDS = {_BASH_SCRIPT_FD, _DASH_SCRIPT_FD}
-"""Where bash and dash keep the script that they run."""
-_SCRIPT_BYTES = 1 << 20
 _MOST_PROCESSES = 64
 
 
@@ -61,7 +53,7 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
         return UnprotectedReason("piped-output", reader)
     for pid, name in names.items():
         with dropping(OSError, procfs.ProcessGoneError):  # it has exited
-            starts_steps = is_batch and (name == "srun" or _script_launches(pid))
+            starts_steps = is_batch and (name == STEP_LAUNCHER or would_fail_at_step(reaper, pid))
             if starts_steps:
                 return UnprotectedReason("between-steps")
             if sandboxes.identity(pid) != sandboxes.identity(os.getpid()):
@@ -69,9 +61,10 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
 
     variables = environment_of(reaper)
     is_mpi_daemon = not is_batch and names.get(root, "").startswith(_MPI_DAEMONS)
-    uses_mpi = is_mpi_daemon or "PMI_FD" in variables or has_mpi_client(reaper, variables)
-    if uses_mpi:
-        return UnprotectedReason("mpi")
+    if is_mpi_daemon or has_mpi_client(reaper, variables):
+        return UnprotectedReason("mpi", "it uses MPI")
+    if "PMI_FD" in variables:
+        return UnprotectedReason("mpi", "pmi2 connects every task, and pmix only those that use MPI")
     refusals = hard_refusals(reaper)
     return UnprotectedReason("takes-fail", str(refusals[0])) if refusals else None
 
@@ -103,7 +96,7 @@ def _consumer_of_steps(names: Mapping[int, str]) -> str:
             }
 
     # Follow each srun's output down its pipeline. The loop appends the harmless log filters that it passes.
-    writers = [pid for pid in pipes if names[pid] == "srun"]
+    writers = [pid for pid in pipes if names[pid] == STEP_LAUNCHER]
     for writer in writers:
         for pid, pipe_by_fd in pipes.items():
             ends = [fd for fd, pipe in pipe_by_fd.items() if pipe == pipes[writer].get(_STDOUT)]
@@ -124,37 +117,3 @@ def _empties_results(pid: int) -> bool:
     flags = int(procfs.fdinfo(pid, _STDOUT).split()[3], 8)  # it begins with "pos: N flags: OCTAL"
     is_file = target.startswith("/") and not target.startswith("/dev/")
     return is_file and not flags & os.O_APPEND and not target.endswith(_LOG_NAMES)
-
-
-def may_launch_later(script: bytes, position: int) -> bool:
-    """Return whether a shell that has read its script up to a position may still start a step.
-
-    A restored shell has the old allocation's variables, with which srun fails. A line that does not begin
-    with the launcher may be in a loop or a function.
-    """
-    return any(line.end() > position or line.start(1) > line.start() for line in _LAUNCHER.finditer(script))
-
-
-def _script_launches(pid: int) -> bool:
-    """Return whether a process is a shell whose script may still start a step."""
-    if not procfs.read_stat(pid).comm.endswith(("sh", "slurm_script")):
-        return False
-    for number in _SCRIPT_FDS.intersection(descriptor.fd for descriptor in procfs.descriptors(pid)):
-        # dash reads ahead, so only bash's position says anything.
-        position = int(procfs.fdinfo(pid, number).split()[1]) if number == _BASH_SCRIPT_FD else 0
-        handle = os.open(procfs.PROC / f"{pid}/fd/{number}", os.O_PATH)
-        try:
-            # Read with the user's rights, not with root's.
-            script = call_as(of_account(uid_of(pid)), partial(_read, handle))
-            if may_launch_later(script, position):
-                return True
-        finally:
-            os.close(handle)
-    return False
-
-
-def _read(handle: int) -> bytes:
-    if not stat.S_ISREG(os.fstat(handle).st_mode):
-        return b""
-    with os.fdopen(os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-        return file.read(_SCRIPT_BYTES) or b""

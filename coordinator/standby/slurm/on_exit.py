@@ -4,7 +4,8 @@ A batch script goes on when its step exits, and the job then ends for good. So w
 requeued, our wrapper cw-task withholds the exit. The requeue's SIGTERM ends that wait. A job is requeued
 
 - after a notice, by its saver;
-- from here, if a resumed task has failed while it repeated work, and deserves a start from the top;
+- from here, if a resumed task has failed while it repeated work, or perhaps for its old allocation's
+  variables, and deserves a start from the top;
 - by `on_harm.py`, if a take has ended it.
 """
 
@@ -27,11 +28,14 @@ from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.standby.slurm.on_harm import withholds_for_harm
 from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
-from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, pmix_ports
 
 _log = logging.getLogger(__name__)
 OVERTIME_SECONDS = 60
 """Slurm ends a job up to half a minute after its deadline. If it has not by now, it has changed its mind."""
+_MPI_INIT_SECONDS = 600
+"""The time, before and after its save together, in which a step is expected to reach MPI_Init."""
 _verdicts = SingleFlightCache[bool]()
 _records = SingleFlightCache[SlurmJobRecord | None]()
 
@@ -92,12 +96,30 @@ def _resumed_step(record: SlurmJobRecord, number: str) -> ProtectedStep | None:
 
 def _may_start_anew(caller: CallingTask, record: SlurmJobRecord) -> bool:
     """Return whether the failed task deserves a start from the top, as far as its own node can tell."""
+    # It may have given its step something of the old node that the plugin can't renew, as in a file.
+    if caller.step.step == BATCH and record.has_left_resumed_script:
+        return any(step.would_have_restarted for step in record.steps if step.id == record.starts[BATCH].id)
     step = _resumed_step(record, caller.step.step)
     if step is None:
         return False
+    if step.would_have_restarted and _may_have_missed_mpi(caller, record, step):
+        return True
     view = tree_store(caller.settings.state_dir, caller.facts.rank).find(step.id)
     failure = lost_work.own_failure(view, would_have_restarted=step.would_have_restarted, has_lost_node=False)
     return failure.starts_anew
+
+
+def _may_have_missed_mpi(caller: CallingTask, record: SlurmJobRecord, step: ProtectedStep) -> bool:
+    """Return whether a step may have been saved on its way to MPI_Init, which then finds no server.
+
+    Nothing tells that from another failure. But so early, a start from the top costs little.
+    """
+    if (
+        not step.ended_at
+        or step.ended_at - step.adopted + runtime.time() - record.started > _MPI_INIT_SECONDS
+    ):
+        return False
+    return bool(pmix_ports(environment_of(caller.peer.pid)))
 
 
 def _has_lost_node(caller: CallingTask, record: SlurmJobRecord) -> bool:

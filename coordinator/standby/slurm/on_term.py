@@ -105,7 +105,7 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
         return None
     if rule is None or rule.save is None:
         return state_of_runners_save(notice, record.save if record else "")
-    if record and record.save == "failed":
+    if record and record.save in ("failed", "saved"):
         return None
 
     # The runner may yet adopt a step that has just started.

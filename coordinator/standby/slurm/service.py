@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE, SOCKET
 from cw_snapshot.coordinator.standby.slurm import on_begin, on_ended, on_exit, on_status, on_term
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
+from cw_snapshot.coordinator.standby.slurm.step_reporter import report_steps
 from cw_snapshot.coordinator.standby.slurm.unsignalled import watch_scripts
 
 _QUESTION = re.compile(r"(begin|term|ended|terminated|exit|status) ([0-9]{1,9})")
@@ -37,9 +38,9 @@ _starting = runtime.new_lock()
 _servers: list[QuestionServer] = []
 
 
-def store_rules(_node: str, settings: Settings, question: SlurmRulesQuestion) -> NoAnswer:
+def store_rules(node: str, settings: Settings, question: SlurmRulesQuestion) -> NoAnswer:
     """Take the rules that the leading policy runner sends. They outlast the agent, and a reboot."""
-    serve_tasks(settings)
+    serve_tasks(node, settings)
     path = settings.state_dir / RULES_FILE
     with _starting:
         if not path.exists() or path.read_text() != question["text"]:
@@ -49,8 +50,8 @@ def store_rules(_node: str, settings: Settings, question: SlurmRulesQuestion) ->
     return {}
 
 
-def serve_tasks(settings: Settings) -> None:
-    """Answer tasks until this process ends. May be repeated.
+def serve_tasks(node: str, settings: Settings) -> None:
+    """Answer tasks, and report their steps, until this process ends. May be repeated.
 
     :raises SocketError: the socket can't be made.
     """
@@ -64,6 +65,7 @@ def serve_tasks(settings: Settings) -> None:
             )
             _servers[0].start(listener)
             runtime.start_thread(watch_scripts, settings, name="batch scripts")
+            runtime.start_thread(report_steps, node, settings, name="steps")
 
 
 def _answer(settings: Settings, connection: socket.socket) -> None:

@@ -120,10 +120,10 @@ def agent_command(
             from cw_snapshot.coordinator.standby.service import serve_standbys
 
             serve_standbys(standby_dir, context.settings, node)
-        if server and (context.settings.state_dir / RULES_FILE).exists():
+        if server and node and (context.settings.state_dir / RULES_FILE).exists():
             from cw_snapshot.coordinator.standby.slurm.service import serve_tasks
 
-            serve_tasks(context.settings)
+            serve_tasks(node, context.settings)
         _start_self_check(node, context.settings, serves_pods=bool(standby_dir))
         expire_in_background(context.settings)
         keep_publishing(context.settings)

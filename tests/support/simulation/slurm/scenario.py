@@ -33,7 +33,9 @@ class SlurmCluster(TwinCluster):
         super().start_daemon(machine)
         # As `cw-snapshot agent` does.
         if is_new and self.rules_file(machine).exists():
-            scheduler.start_thread(lambda: serve_tasks(load_settings(os.environ, {})), self.daemon(machine))
+            scheduler.start_thread(
+                lambda: serve_tasks(machine.name, load_settings(os.environ, {})), self.daemon(machine)
+            )
 
 
 class SlurmScenario(TwinScenario):

@@ -24,8 +24,8 @@ from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, Requ
 from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm import tasks
-from cw_snapshot.coordinator.standby.slurm.obstacles import may_launch_later
 from cw_snapshot.errors import UsageError
+from cw_snapshot.legacy.slurm_scripts import may_launch_later
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId, has_mpi_client
 
 PROJECT = Path(__file__).parents[4]

@@ -191,7 +191,7 @@ class Review:
         return {name: self.held.get(name, set()) for name in steps}
 
     def selected(self):
-        return SelectedJob(self.recorded.job, RULE, self.recorded.record, {"0": "n1", "1": "n2"})
+        return SelectedJob(self.recorded.job, RULE, self.recorded.record, ["0", "1"])
 
     def run(self, after=400):
         self.recorded.now += after

@@ -5,10 +5,11 @@ from dataclasses import replace
 import pytest
 
 from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
+from cw_snapshot.coordinator.policy.slurm import requeueing
 from cw_snapshot.coordinator.policy.slurm.requeueing import JobRequeuer
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState, StopNotice
 from cw_snapshot.coordinator.records.slurm.job_record import StepSave
-from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
+from cw_snapshot.coordinator.schedulers import slurm_preemption
 from cw_snapshot.coordinator.schedulers.slurm_preemption import SubmittedJob
 from tests.support.slurm_records import RecordedJob
 
@@ -17,14 +18,14 @@ from tests.support.slurm_records import RecordedJob
 def site(tmp_path, monkeypatch):
     made = RecordedJob(tmp_path, monkeypatch)
     made.task = {"state": "terminating", "withholds_exit": True}
-    made.steps = {"0": "n[1-2]"}
+    made.steps = {"0": ["n1", "n2"]}
     made.has_snapshot = True
     made.submitted = []
     made.cancelled = []
     made.requeuer = JobRequeuer(made.settings, made.documents, made.job, print)
     monkeypatch.setattr(made.requeuer, "_survey", lambda _: {"0": StepSurvey([("n1", made.task)])})
     monkeypatch.setattr(made.requeuer, "_finds_snapshot", lambda _: made.has_snapshot)
-    monkeypatch.setattr(slurm_queue, "running_steps", lambda _: {7: made.steps})
+    monkeypatch.setattr(requeueing, "steps_of_job", lambda *_: made.steps)
     monkeypatch.setattr(slurm_preemption, "submitted_by", lambda *_: made.submitted)
     monkeypatch.setattr(slurm_preemption, "cancel", made.cancelled.append)
     return made
@@ -64,7 +65,7 @@ def test_a_saved_job_is_requeued_just_before_slurm_would_cancel_it(site):
 
 
 def test_a_step_that_is_not_protected_keeps_its_grace_time(site):
-    site.steps["1"] = "n1"
+    site.steps["1"] = ["n1"]
     assert advance(site, SaveStage.STOPPED) == "waits"
     del site.steps["1"]
     assert advance(site) == "requeued"
@@ -125,3 +126,22 @@ def test_a_job_that_we_have_kept_until_slurm_requeues_it_does_not_run_twice(site
 def test_a_stopped_job_is_not_given_up_for_an_evaluation_that_it_has_submitted(site):
     site.submitted = [SubmittedJob("8", is_same_script=False)]
     assert advance(site, SaveStage.STOPPED) == "requeued"
+
+
+@pytest.mark.parametrize(("ignores_signal", "expected"), [(False, ["TERM"]), (True, ["TERM", "KILL"])])
+def test_a_newer_slurm_requeues_the_job_itself_when_its_script_ends(
+    site, monkeypatch, ignores_signal, expected
+):
+    signals = []
+    monkeypatch.setattr(slurm_preemption, "signal_script", lambda _, name, **__: signals.append(name))
+    monkeypatch.setattr(slurm_preemption, "kill_wait", lambda: 30)
+    state = SaveState(StopNotice(1000, 1100), SaveStage.STOPPED)
+    save = StepSave(state, "fleet", "preemption", is_restarted=True, restarts_at_exit=True)
+    site.change(lambda record: record.saves.update({"0": save}))
+    for seconds in (0, 29, *[1] * ignores_signal):
+        site.now += seconds
+        assert not site.requeuer.advance()
+    site.job = replace(site.job, attempt=1, state="PENDING")
+    site.now += 60
+    assert site.requeuer.advance()
+    assert (signals, site.requeues) == (expected, 0)

@@ -1,0 +1,182 @@
+"""A job is judged by what it does, on Slurm as sites configure it, and in its oldest and newest release."""
+
+# ruff: noqa: E501 (batch scripts)
+from __future__ import annotations
+
+import re
+import subprocess
+from contextlib import suppress
+
+import pytest
+
+from tests.support.lab.site import PROJECT
+from tests.support.lab.slurm_site import slurm_site
+from tests.support.slurm import GPU
+from tests.support.slurm_releases import SlurmRelease, loader_in
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+USES_PMIX = """
+import ctypes, os, sys, time
+print("importing", flush=True)
+while not os.path.exists("init"):
+    time.sleep(0.1)
+if ctypes.CDLL("libpmix.so.2").PMIx_Init(ctypes.create_string_buffer(512), None, 0):
+    sys.exit("no PMIx server")
+print("connected", flush=True)
+time.sleep(600)
+"""
+"""Does what MPI_Init does, with the real library, once there is a file."""
+LATER_STEP = """
+export MASTER_ADDR=$(hostname)
+address=$(hostname -i)
+if [ $SLURM_NNODES -gt 1 ]; then srun python3 count.py plain; else python3 count.py plain; fi
+srun -w $SLURMD_NODENAME sh -c 'echo step on $(hostname) $(hostname -i): $MASTER_ADDR $SLURM_JOB_NODELIST $*' sh tcp://$address:80 runs/$MASTER_ADDR
+"""
+LIMITED = f"""
+echo kept >/tmp/own
+python3 count.py train 9</tmp/own
+echo file: $(cat /tmp/own)
+head -c0 {GPU} 2>/dev/null; echo gpu: $?
+for size in 100 400; do python3 -c "b'x' * ($size << 20)"; echo $size MB: $?; done
+"""
+
+
+@pytest.fixture(scope="module")
+def shared_site():
+    with slurm_site(3, release=SlurmRelease.CURRENT) as made:
+        yield made
+
+
+def submit_mpi(site, *options):
+    (site.home / "uses_pmix.py").write_text(USES_PMIX)
+    programs = site.slurm.bin.parent
+    python = f"{loader_in(programs)} --library-path {programs}/lib /usr/bin/python3"
+    return site.submit(f"srun {python} uses_pmix.py", *options)
+
+
+def wait_for_reasons(site, expected):
+    with suppress(AssertionError):
+        site.wait("all are judged", lambda: site.reasons() == expected, 60)
+    assert site.reasons() == expected
+
+
+def assert_resumed(site, job, *names):
+    for name in names:
+        (numbers,) = site.runs(job, name)
+        assert numbers == list(range(len(numbers)))
+
+
+def assert_limited(site, job):
+    results = dict(re.findall(r"(?m)^(file|gpu|\d+ MB): (.*)", site.output(job)))
+    assert results == {"file": "kept", "gpu": "1", "100 MB": "0", "400 MB": "137"}
+
+
+def test_unused_pmix_and_an_srun_that_is_only_written_stop_nothing(site):
+    settings = site.slurm.run("scontrol", "show", "config")
+    assert re.search(r"MpiDefault += pmix", settings) and "enable_stepmgr" in settings
+    site.write_policy(start_after="1s")
+    unused = site.submit("srun --mpi=pmix python3 count.py train", "-N1", "-n2")
+    script = site.submit(LATER_STEP)
+    used = submit_mpi(site, "--nodelist=n3")
+    site.wait_adopted(f"{used}.0")
+    (site.home / "init").touch()
+    wait_for_reasons(site, {unused: "", script: "", used: "mpi"})
+    assert f"{unused}.0" not in site.slurm.run("squeue", "--steps"), "only the agents know the step"
+    assert {site.slurm.facts(job)["NodeList"] for job in (unused, script)} == {"n1"}
+
+    site.slurm.run("scancel", used)
+    site.preempt("n1")
+    site.restart(unused, script)
+    site.wait_counting(unused, "train1")
+    site.wait_counting(script, "plain0")
+    assert site.finish(unused, "train") == site.finish(script, "plain") == ("COMPLETED", "0:0")
+    assert_resumed(site, unused, "train0", "train1")
+    assert_resumed(site, script, "plain0")
+    # The step that the resumed script has started knows its new node, and the paths of the old one.
+    assert re.search(r"(?m)^step on (n[23]) (\S+): \1 \1 tcp://\2:80 runs/n1$", site.output(script))
+
+
+@pytest.mark.slow
+def test_a_resumed_script_whose_step_needs_the_old_node_starts_from_the_top(site):
+    step = "srun sh -c 'touch started; until [ -e seen ]; do sleep 1; done; [ $(cat host) = $(hostname) ]'"
+    job = site.submit(f"hostname >host; python3 count.py plain; {step}")
+    site.wait_adopted(f"{job}.batch")
+    site.preempt(site.slurm.facts(job)["NodeList"])
+    site.restart(job)
+    site.wait_counting(job, "plain0")
+    (site.home / "plain.end").touch()
+    site.wait_adopted(f"{job}.0")
+    (site.home / "seen").touch()
+    site.wait("it is requeued", lambda: site.slurm.facts(job)["Restarts"] == "2")
+    site.restart(job)
+    assert site.finish(job) == ("COMPLETED", "0:0")
+
+
+@pytest.mark.slow
+def test_a_step_that_is_saved_before_mpi_init_starts_from_the_top(site):
+    job = submit_mpi(site)
+    site.wait_adopted(f"{job}.0")
+    site.preempt(site.slurm.facts(job)["NodeList"])
+    site.restart(job)
+    (site.home / "init").touch()
+    site.wait("it is requeued", lambda: site.slurm.facts(job)["Restarts"] == "2")
+    site.restart(job)
+    site.wait("it has its server", lambda: "connected" in site.output(job))
+
+
+@pytest.mark.slow
+def test_a_script_is_given_up_for_its_step_and_protected_again_after_it(site):
+    site.write_policy(start_after="1s")
+    job = site.submit(
+        "python3 count.py first; srun --snapshot=off python3 count.py second; python3 count.py third"
+    )
+    wait_for_reasons(site, {job: ""})
+    (site.home / "first.end").touch()
+    wait_for_reasons(site, {job: "opted-out"})
+    (site.home / "second.end").touch()
+    wait_for_reasons(site, {job: ""})
+    site.preempt(site.slurm.facts(job)["NodeList"])
+    site.restart(job)
+    site.wait_counting(job, "third0")
+    assert_resumed(site, job, "first0", "second0", "third0")
+
+
+@pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize("release", SlurmRelease, ids=lambda release: release.name.lower())
+def test_a_job_resumes_within_its_limits(release):
+    if release is SlurmRelease.NEWEST:
+        subprocess.run([PROJECT / "scripts/setup-slurm", "--newest"], check=True)
+    with slurm_site(2, release=release) as site:
+        try:
+            (site.home / "task.sh").write_text(LIMITED)
+            job = site.submit("srun bash task.sh || true", "--mem=250M")
+            site.wait_adopted(f"{job}.0")
+            site.preempt("n1")
+            site.restart(job)
+            site.wait_counting(job, "train0")
+            assert site.slurm.facts(job)["NodeList"] == "n2"
+            (site.home / "train.end").touch()
+            site.wait("it has ended", lambda: site.slurm.state(job) not in ("RUNNING", "COMPLETING"))
+            assert_resumed(site, job, "train0")
+            assert_limited(site, job)
+            if release is SlurmRelease.NEWEST:
+                assert_accounted(site, job)
+        finally:
+            site.print_logs()
+
+
+def assert_accounted(site, job):
+    """slurmdbd has both attempts, and has measured the resumed step."""
+
+    def rows():
+        columns = "--format=JobID,State,NodeList,MaxRSS"
+        printed = site.slurm.run("sacct", "-nP", "--duplicates", "--noconvert", columns, "-j", job)
+        print(printed)
+        return "RUNNING" not in printed and [line.split("|") for line in printed.splitlines()]
+
+    accounted = site.wait("the end is accounted", rows)
+    attempts = [(state, node) for name, state, node, _ in accounted if name == job]
+    assert attempts == [("PREEMPTED", "n1"), ("COMPLETED", "n2")]
+    (memory,) = (memory for name, _, node, memory in accounted if (name, node) == (f"{job}.0", "n2"))
+    assert int(memory.rstrip("K")) > 0
