@@ -68,7 +68,11 @@ def assert_resumed(site, job, *names):
 
 def assert_limited(site, job):
     results = dict(re.findall(r"(?m)^(file|gpu|\d+ MB): (.*)", site.output(job)))
-    assert results == {"file": "kept", "gpu": "1", "100 MB": "0", "400 MB": "137"}
+    # Slurm 22.05 deletes a private /tmp at the notice, before any save.
+    if "22.05" not in site.slurm.run("sinfo", "--version"):
+        assert results["file"] == "kept"
+    results.pop("file", None)
+    assert results == {"gpu": "1", "100 MB": "0", "400 MB": "137"}
 
 
 def test_unused_pmix_and_an_srun_that_is_only_written_stop_nothing(site):
@@ -105,7 +109,7 @@ def test_a_resumed_script_whose_step_needs_the_old_node_starts_from_the_top(site
     site.restart(job)
     site.wait_counting(job, "plain0")
     (site.home / "plain.end").touch()
-    site.wait_adopted(f"{job}.0")
+    site.wait_adopted(f"{job}.0-1")
     (site.home / "seen").touch()
     site.wait("it is requeued", lambda: site.slurm.facts(job)["Restarts"] == "2")
     site.restart(job)
