@@ -107,7 +107,7 @@ class StepAdopter:
         steps_to_ask = [(selected, list(self._steps_to_ask(selected, active))) for selected in selected_jobs]
         jobs_to_review = [(selected, steps) for selected, steps in steps_to_ask if steps]
 
-        questions = {}
+        questions: dict[str, tuple[int, Sequence[str]]] = {}
         for selected, steps in jobs_to_review:
             job = selected.job
             # All the job's nodes are asked, since some may not have reported the step yet, or have no agent.
