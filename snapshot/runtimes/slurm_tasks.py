@@ -21,7 +21,6 @@ from cw_snapshot.snapshot.runtimes.container import SLURM, Container
 BATCH = "batch"
 REAPER = "cw-reaper"
 """The name of our wrapper process, the parent of a task's root process."""
-STEP_LAUNCHER = "srun"
 # A socket's state, and the address 127.0.0.1, as /proc/net/tcp shows them.
 _ESTABLISHED = "01"
 _LOOPBACK = "0100007F"
@@ -56,17 +55,12 @@ def uid_of(pid: int) -> int:
     return int(procfs.status(pid)["Uid"].split()[0])
 
 
-def pmix_ports(variables: Mapping[str, str]) -> set[str]:
-    """Return the TCP ports of the PMIx server that Slurm offers to a task with this environment."""
-    return {uri.rpartition(":")[2] for name, uri in variables.items() if name.startswith("PMIX_SERVER_URI")}
-
-
 def has_mpi_client(pid: int, variables: Mapping[str, str]) -> bool:
     """Return whether a task's step is connected to Slurm's PMIx server, which a requeue replaces.
 
     Many sites give every step such a server, so its variables alone say nothing.
     """
-    ports = pmix_ports(variables)
+    ports = {uri.rpartition(":")[2] for name, uri in variables.items() if name.startswith("PMIX_SERVER_URI")}
     rows = procfs.socket_rows(pid, "tcp") if ports else []
     peers = [remote.split(":") for _slot, _local, remote, state, *_ in rows if state == _ESTABLISHED]
     return any(address == _LOOPBACK and str(int(port, 16)) in ports for address, port in peers)

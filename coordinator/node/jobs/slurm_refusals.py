@@ -10,7 +10,7 @@ from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, STEP_LAUNCHER, has_mpi_client, step_of
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, has_mpi_client, step_of
 
 
 class SlurmTaskRefusedError(CwError):
@@ -59,7 +59,7 @@ def check_steps(record: JobRecord | None) -> None:
     while pending:
         pid = pending.pop()
         with dropping(procfs.ProcessGoneError):
-            if procfs.read_stat(pid).comm == STEP_LAUNCHER:
+            if procfs.read_stat(pid).comm == "srun":
                 raise SlurmTaskRefusedError(
                     why="is a batch script that runs srun", fix="take the step that srun has started."
                 )

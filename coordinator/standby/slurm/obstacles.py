@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes import sandboxes
-from cw_snapshot.snapshot.runtimes.slurm_tasks import STEP_LAUNCHER, has_mpi_client
+from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client
 
 _STATE_VARIABLE = "SLURM_CW_SNAPSHOT"
 _LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")
@@ -53,7 +53,7 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
         return UnprotectedReason("piped-output", reader)
     for pid, name in names.items():
         with dropping(OSError, procfs.ProcessGoneError):  # it has exited
-            starts_steps = is_batch and (name == STEP_LAUNCHER or would_fail_at_step(reaper, pid))
+            starts_steps = is_batch and (name == "srun" or would_fail_at_step(reaper, pid))
             if starts_steps:
                 return UnprotectedReason("between-steps")
             if sandboxes.identity(pid) != sandboxes.identity(os.getpid()):
@@ -96,7 +96,7 @@ def _consumer_of_steps(names: Mapping[int, str]) -> str:
             }
 
     # Follow each srun's output down its pipeline. The loop appends the harmless log filters that it passes.
-    writers = [pid for pid in pipes if names[pid] == STEP_LAUNCHER]
+    writers = [pid for pid in pipes if names[pid] == "srun"]
     for writer in writers:
         for pid, pipe_by_fd in pipes.items():
             ends = [fd for fd, pipe in pipe_by_fd.items() if pipe == pipes[writer].get(_STDOUT)]

@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlig
 from cw_snapshot.coordinator.standby.slurm.on_harm import withholds_for_harm
 from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
-from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, pmix_ports
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _log = logging.getLogger(__name__)
 OVERTIME_SECONDS = 60
@@ -119,7 +119,7 @@ def _may_have_missed_mpi(caller: CallingTask, record: SlurmJobRecord, step: Prot
         or step.ended_at - step.adopted + runtime.time() - record.started > _MPI_INIT_SECONDS
     ):
         return False
-    return bool(pmix_ports(environment_of(caller.peer.pid)))
+    return any(name.startswith("PMIX_SERVER_URI") for name in environment_of(caller.peer.pid))
 
 
 def _has_lost_node(caller: CallingTask, record: SlurmJobRecord) -> bool:
