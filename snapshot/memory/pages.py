@@ -25,6 +25,7 @@ import numpy.typing as npt
 from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.images import Vma
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, as_its_user
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join, runs_of
 from cw_snapshot.snapshot.kernel.vm_io import Buffer, Piece, ProcessMemory, UnwritableError
 from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError, PageFile
@@ -213,9 +214,14 @@ class ProcessSink:
     :param pid: in our pid namespace.
     :param mappings: its mappings, from the images.
     :param kept: areas to leave alone: each thread's rseq area, which the kernel writes.
+    :param root: its root folder. The first write to a private page of a file reads that page, and a user's
+        FUSE mount, such as Apptainer's of an image, serves only that user's ids (fs/fuse/dev.c, EOVERFLOW).
     """
 
-    def __init__(self, pid: int, mappings: Sequence[Vma], kept: Sequence[PreservedRange] = ()) -> None:
+    def __init__(
+        self, pid: int, mappings: Sequence[Vma], kept: Sequence[PreservedRange] = (), root: Root | None = None
+    ) -> None:
+        self._users_root = root if isinstance(root, ContainerRoot) and root.user else None
         self._memory = ProcessMemory(pid, writable=True)
         self.mappings = list(mappings)
         self._preserved = sorted(kept, key=lambda area: area.start)
@@ -228,9 +234,18 @@ class ProcessSink:
         if self._preserved:
             pieces = [part for start, data in pieces for part in self._without_preserved(start, data)]
         try:
-            self._memory.write(pieces)
+            self._write_with_either_ids(pieces)
         except UnwritableError as failed:
             raise _write_failure(self._memory.pid, failed.address, failed.error) from failed
+
+    def _write_with_either_ids(self, pieces: Sequence[Piece]) -> None:
+        """Write with our ids, and if that fails with those of the container's user, which needs a thread."""
+        try:
+            self._memory.write(pieces)
+        except UnwritableError:
+            if self._users_root is None:
+                raise
+            as_its_user(self._users_root, partial(self._memory.write, pieces))
 
     def _without_preserved(self, start: int, data: Buffer) -> Iterator[Piece]:
         """Yield (address, bytes) for the parts of `data`, which belongs at `start`, that lie outside the
@@ -259,6 +274,9 @@ class ProcessSink:
         # No process has such an address, and a run that crosses the limit would be cut short unnoticed.
         if last_start >= _ADDRESS_LIMIT // 2:
             raise _write_failure(pid, last_start, OSError(errno.EIO, ""))
+        # The repository writes with our ids. A page that was written once no longer needs its file.
+        if self._users_root and len(data):
+            self.zero(data)
         writable = Ranges.of([(0, _ADDRESS_LIMIT)]) - Ranges.of(
             [(kept.start, kept.size) for kept in self._preserved]
         )

@@ -417,7 +417,7 @@ class TreeRestore:
         self._target.after_rebuild(self.launched.init, restored.root.pid)
         self.notes += self._files.reconnect(self.images, self._pids)
         for pid, layout in layouts.items():
-            self._process_sinks[pid] = ProcessSink(self._pids[pid], *layout)
+            self._process_sinks[pid] = ProcessSink(self._pids[pid], *layout, self._target.root)
         if self._staging:
             self._staging.attach_processes(self._process_sinks)
 
