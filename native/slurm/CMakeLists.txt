@@ -1,9 +1,12 @@
 # Static, so that the job's LD_PRELOAD and LD_LIBRARY_PATH mean nothing to it.
-add_executable(cw-task task.c supervisor.c variables.c ../standby/jax.c)
+add_executable(cw-task task.c supervisor.c nesting.c variables.c ../standby/jax.c)
 target_compile_options(cw-task PRIVATE ${CW_STATIC_OPTIONS})
 target_link_options(cw-task PRIVATE -static -s ${CW_STATIC_OPTIONS})
 install(TARGETS cw-task RUNTIME DESTINATION cw_snapshot/native)
+install(FILES apptainer.sh DESTINATION cw_snapshot/native)
 
+# The folder of the plugin's source is also the mount point of the agent's socket in Apptainer (task.h).
 # A plugin fits only one release of Slurm, so each site builds it: `cw-snapshot cluster plugin`.
-install(FILES spank.c added_variables.h ../criu_cow/init/io_uring_filter.c ../criu_cow/init/io_uring_filter.h
+install(FILES spank.c added_variables.h image_stamp.h ../criu_cow/init/io_uring_filter.c
+        ../criu_cow/init/io_uring_filter.h
         DESTINATION cw_snapshot/native/slurm-plugin)

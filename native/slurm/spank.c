@@ -8,10 +8,12 @@
  */
 #define _GNU_SOURCE
 #include "added_variables.h"
+#include "image_stamp.h"
 #include "io_uring_filter.h"
 
 #include <fcntl.h>
 #include <fnmatch.h>
+#include <link.h>
 #include <slurm/slurm.h>
 #include <slurm/spank.h>
 #include <stdio.h>
@@ -36,14 +38,15 @@ static const struct {
 	{ "own-signal", "--signal*", "#SBATCH*--signal*" },
 	{ "own-wrapper", "?(*/)@(cw-standby|cw-snapshot)", "*@(cw-standby|cw-snapshot run|cw-snapshot res|cw-snapshot take)*" },
 	{ "input", "--input*", "" },
-	{ "container", "--container*", "#SBATCH*--container*" },
-	{ "container", "?(*/)@(apptainer|singularity|enroot|podman|shifter)", "" },
+	{ "container", "--container?(=*|-id*)", "#SBATCH*--container[= ]*" }, /* Slurm's own, not pyxis */
+	{ "container", "?(*/)@(enroot|podman|shifter)", "" },
 	{ "terminal", "--pty*", "" },
 	{ "mpi", "?(--mpi=)@(pmi2|pmix*)", "" },
 };
 
 static char choice[16] = "default";
 static int wraps;
+static char image[TEXT], image_stamp[CW_STAMP_BYTES]; /* of pyxis */
 
 static int choose(int value, const char *word, int remote)
 {
@@ -54,6 +57,21 @@ static int choose(int value, const char *word, int remote)
 	return -1;
 }
 
+/* Slurm passes the options of all plugins in the job's environment, and soon removes some of those variables. */
+static void note_image(spank_t spank)
+{
+	char **variables, folder[TEXT / 2] = "";
+
+	if (spank_get_item(spank, S_JOB_ENV, &variables))
+		return;
+	spank_getenv(spank, "PWD", folder, sizeof(folder));
+	for (; variables && *variables; variables++)
+		if (!fnmatch("*([A-Z_])_SPANK_OPTION_+([a-z_])_container_image=*", *variables, FNM_EXTMATCH)) {
+			const char *name = strchr(*variables, '=') + 1;
+			snprintf(image, sizeof(image), "%s%s%s", *name == '.' ? folder : "", *name == '.' ? "/" : "", name);
+		}
+}
+
 int slurm_spank_init(spank_t spank, int argc, char **argv)
 {
 	static struct spank_option option = {
@@ -62,6 +80,8 @@ int slurm_spank_init(spank_t spank, int argc, char **argv)
 	};
 
 	spank_option_register(spank, &option);
+	if (spank_remote(spank))
+		note_image(spank);
 	return 0;
 }
 
@@ -193,6 +213,16 @@ static uint32_t number(spank_t spank, spank_item_t item)
 	return value;
 }
 
+/* Once for a node's tasks, with the user's rights, and before pyxis unpacks the image. */
+int slurm_spank_user_init(spank_t spank, int argc, char **argv)
+{
+	int may_wrap = number(spank, S_JOB_STEPID) == SLURM_BATCH_SCRIPT || variable_matches(spank, STATE, "[0-9]*");
+
+	if (*image && may_wrap && geteuid() == number(spank, S_JOB_UID))
+		cw_stamp_image(image, image_stamp);
+	return 0;
+}
+
 int slurm_spank_task_init_privileged(spank_t spank, int argc, char **argv)
 {
 	uint32_t job = number(spank, S_JOB_ID), step = number(spank, S_JOB_STEPID);
@@ -227,15 +257,40 @@ static int is_program(spank_t spank, const char *name)
 	return !access(name, X_OK) && name[strlen(name) - 1] != '/';
 }
 
+/* For dl_iterate_phdr(3), which goes by the order of loading. */
+static int is_pyxis_after_us(struct dl_phdr_info *library, size_t size, void *has_seen_us)
+{
+	for (int i = 0; i < library->dlpi_phnum; i++)
+		if ((uintptr_t)&wraps - library->dlpi_addr - library->dlpi_phdr[i].p_vaddr < library->dlpi_phdr[i].p_memsz)
+			*(int *)has_seen_us = 1;
+	return *(int *)has_seen_us && strstr(basename(library->dlpi_name), "pyxis");
+}
+
+/* Return the path by which Slurm can execute cw-task, or NULL. Another plugin may have entered a container. */
+static char *wrapper_path(const char *path)
+{
+	char *by_descriptor;
+
+	if (access(path, X_OK))
+		return NULL;
+	if (!dl_iterate_phdr(is_pyxis_after_us, &(int){ 0 }))
+		return strdup(path);
+	/* pyxis has yet to enter its container, which may lack the path. */
+	int program = open(path, O_PATH | O_CLOEXEC);
+	return program >= 0 && asprintf(&by_descriptor, "/proc/self/fd/%d", program) > 0 ? by_descriptor : NULL;
+}
+
 int slurm_spank_task_init(spank_t spank, int argc, char **argv)
 {
 	char task[TEXT + 128], **words, *wrapper;
 	int count;
 
-	/* Slurm reports a missing program best. Another plugin may have entered a container, which lacks ours. */
+	/* Slurm reports a missing program best. A user whom a container shows as root can't be restored. */
 	if (!wraps || spank_get_item(spank, S_JOB_ARGV, &count, &words) || !is_program(spank, words[0]) ||
-	    access(argv[0], X_OK) || !(wrapper = strdup(argv[0])))
+	    getuid() != number(spank, S_JOB_UID) || !(wrapper = wrapper_path(argv[0])))
 		return 0;
+	if (*image_stamp)
+		spank_setenv(spank, CW_IMAGE_VARIABLE, image_stamp, 1);
 	snprintf(task, sizeof(task), "%d %u %u %s", number(spank, S_JOB_STEPID) == SLURM_BATCH_SCRIPT,
 		 number(spank, S_TASK_GLOBAL_ID), number(spank, S_JOB_TOTAL_TASK_COUNT), words[0]);
 	if (!spank_setenv(spank, STATE "_TASK", task, 1))

@@ -14,6 +14,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/eventfd.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
@@ -24,7 +25,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#define AGENT_SOCKET "/run/cw-snapshot/slurm.sock"
+#define AGENT_SOCKET "/slurm.sock"
 
 enum { PROTOCOL = 1, MESSAGE = 4096, PIDFD_OPEN = 434 };
 
@@ -47,6 +48,9 @@ static pid_t child;
 static int tether[2] = { -1, -1 }; /* ours, and the end that the agent gives to a cw-init */
 static int init = -1; /* a pidfd, while a cw-init has the tether */
 static int has_had_tree;
+static int is_init_hidden; /* it is outside our pid namespace, and `init` is no pidfd */
+static int containers = -1; /* the listener for inner cw-tasks */
+static unsigned waiting_container; /* the number of the one that may resume */
 static int is_saved, has_gpus;
 static int holds_term, has_passed_term;
 static int slurms_terms; /* how many SIGTERMs Slurm has sent; the second ends the job */
@@ -85,7 +89,12 @@ static void tell_owner(const char *text)
 
 static void publish_facts(int has_gpu_variables)
 {
+	char name[CW_STAMP_BYTES + 30];
+
 	memfd_create("cw-task-withholds-exit", MFD_CLOEXEC);
+	/* Its ctime is when the task began, by the clock of files (snapshot/runtimes/slurm_tasks.py). */
+	snprintf(name, sizeof(name), "cw-task-start %u %s", task->container, task->image);
+	memfd_create(name, MFD_CLOEXEC);
 	facts = memfd_create("cw-task", MFD_CLOEXEC);
 	dprintf(facts, "%c%c %d %u %u %u %d %d %.0f %s%c", UNKNOWN, UNKNOWN, PROTOCOL, task->restarts, task->rank, task->size,
 		tether[1], has_gpu_variables, task->wait, task->choice, '\0');
@@ -112,9 +121,11 @@ static char agents_mark(void)
 /* Send `WORD NUMBER`, and return the connection; -1 if no agent listens. */
 static int ask(const char *word, int number)
 {
-	struct sockaddr_un address = { AF_UNIX, AGENT_SOCKET };
+	struct sockaddr_un address = { AF_UNIX, AGENT_FOLDER AGENT_SOCKET };
 	int agent = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
 
+	if (task->container)
+		strcpy(address.sun_path, INNER_AGENT_FOLDER AGENT_SOCKET);
 	if (connect(agent, (struct sockaddr *)&address, sizeof(address)) || dprintf(agent, "%s %d", word, number) < 0)
 		close_fd(&agent);
 	return agent;
@@ -197,12 +208,18 @@ static void read_tether(void)
 		struct ucred from;
 		int code, number;
 
-		if (recvmsg(tether[0], &message, MSG_DONTWAIT) <= 0)
+		ssize_t size = recvmsg(tether[0], &message, MSG_DONTWAIT);
+		if (!size && is_init_hidden) {
+			close_fd(&init);
+			close_fd(&tether[0]);
+		}
+		if (size <= 0)
 			return;
 		close_fd(&init);
 		if (sscanf(text, "exit %d %d", &code, &number) != 2) {
 			memcpy(&from, CMSG_DATA(&sender.head), sizeof(from));
-			init = (int)syscall(PIDFD_OPEN, from.pid, 0);
+			is_init_hidden = !from.pid;
+			init = is_init_hidden ? eventfd(0, EFD_CLOEXEC) : (int)syscall(PIDFD_OPEN, from.pid, 0);
 			has_had_tree = 1;
 		} else if (state == RESTORED || number != SIGKILL || agents_mark() == SAVED) {
 			/* Otherwise a restore was aborted, and another may follow. */
@@ -221,7 +238,7 @@ static void on_own_signal(int signals)
 
 	if (read(signals, &info, sizeof(info)) != sizeof(info))
 		return;
-	if ((pid_t)info.ssi_pid == task->step_daemon) {
+	if ((pid_t)info.ssi_pid == task->step_daemon && !task->container) {
 		sigaddset(&sent_to_group, (int)info.ssi_signo);
 		pass_on((int)info.ssi_signo, 1);
 	}
@@ -242,10 +259,15 @@ static void on_fronts_signal(int front)
 	struct signalfd_siginfo info;
 
 	if (read(front, &info, sizeof(info)) != sizeof(info)) {
-		pass_on(SIGKILL, 0);
+		pass_on(SIGKILL, task->container != 0);
 		_exit(EXIT_FAILURE);
 	}
 	int number = (int)info.ssi_signo, is_slurms = (pid_t)info.ssi_pid == task->step_daemon;
+	if (task->container) {
+		/* The outer one has held Slurm's SIGTERM. Any sender but Apptainer has signalled the process group. */
+		pass_on(number, !is_slurms);
+		return;
+	}
 	slurms_terms += is_slurms && number == SIGTERM;
 	if (is_slurms && sigismember(&sent_to_group, number)) {
 		sigdelset(&sent_to_group, number);
@@ -305,6 +327,11 @@ static void on_answer(char *answer)
 	} else if (!strcmp(word, "restored")) {
 		tell_owner(answer ?: "");
 		set_state(RESTORED);
+		if (is_init_hidden) /* so that the tether ends with cw-init */
+			close_fd(&tether[1]);
+	} else if (!strcmp(word, "enter") && answer) {
+		waiting_container = (unsigned)atoi(answer);
+		start();
 	} else if (!strcmp(word, "fail")) {
 		fail();
 	} else if (!strcmp(word, "start") && answer) {
@@ -352,13 +379,15 @@ static int may_resume(void)
 {
 	char step[32];
 
+	if (task->container)
+		return task->inner_waits;
 	snprintf(step, sizeof(step), ",%s,", cw_variable("SLURM_STEP_ID"));
 	return task->is_batch ? task->restarts > 0 : strstr(cw_variable(STEPS_VARIABLE), step) != NULL;
 }
 
 void cw_supervise(const struct task *given, int front, int signals)
 {
-	enum { OWN_SIGNAL, FRONT, TETHER, INIT, AGENT, SOURCES };
+	enum { OWN_SIGNAL, FRONT, TETHER, INIT, CONTAINER, AGENT, SOURCES };
 
 	task = given;
 	began = now();
@@ -369,11 +398,15 @@ void cw_supervise(const struct task *given, int front, int signals)
 	int waits = may_resume() && !socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, tether) &&
 		    !setsockopt(tether[0], SOL_SOCKET, SO_PASSCRED, &(int){ 1 }, sizeof(int));
 	has_gpus = cw_set_variables(task);
+	if (task->container)
+		setpgid(0, 0); /* we must outlast a SIGKILL for the group, to pass it on */
+	else
+		containers = cw_await_containers();
 	publish_facts(has_gpus);
 	waits ? set_state(WAITING) : start();
 	for (;;) {
 		struct pollfd ready[SOURCES] = { { signals, POLLIN, 0 }, { front, POLLIN, 0 }, { tether[0], POLLIN, 0 },
-						 { init, POLLIN, 0 }, { question.agent, POLLIN, 0 } };
+						 { init, POLLIN, 0 }, { containers, POLLIN, 0 }, { question.agent, POLLIN, 0 } };
 		double left = next_event() - now();
 
 		poll(ready, SOURCES, !has_question() ? -1 : left > 0 ? (int)(left * 1000) + 1 : 0);
@@ -388,6 +421,9 @@ void cw_supervise(const struct task *given, int front, int signals)
 			close_fd(&init);
 		else if (has_question())
 			keep_asking(ready[AGENT].revents);
+		/* Any user can connect, and must not keep us from the rest. */
+		if (ready[CONTAINER].revents)
+			cw_answer_container(task, containers, waiting_container);
 		if (state == RESTORED && init < 0 && !is_saved && !holds_exit) {
 			read_tether();
 			if (init < 0 && !is_saved && !holds_exit)

@@ -6,7 +6,7 @@
  *           command    in a session of its own, as criu needs it
  *
  * `scancel --batch` signals Slurm's child, and `scancel --full` its process group. It takes two processes to
- * tell which.
+ * tell which. In Apptainer, the same three follow once more (nesting.c).
  */
 #define _GNU_SOURCE
 #include "task.h"
@@ -31,6 +31,8 @@ void cw_execute(const struct task *task)
 	sigprocmask(SIG_SETMASK, &task->mask, NULL);
 	execv(task->command[0], task->command);
 	int error = errno;
+	if (error == ENOEXEC && task->container) /* like Apptainer, this gives a script without `#!` to sh */
+		execvp(task->command[0], task->command);
 	dprintf(STDERR_FILENO, "slurmstepd: error: execve(): %s: %s\n", task->command[0],
 		error == ENOENT ? "bad interpreter" : strerror(error));
 	_exit(error);
@@ -91,31 +93,52 @@ static _Noreturn void relay(pid_t reaper, int signals, int down)
 	}
 }
 
+/* Fill in what the plugin says of a task. Returns 0 if the plugin has not started us. */
+static int read_plugins_variables(struct task *task, int argc, char **argv)
+{
+	char *given = getenv(TASK_VARIABLE);
+	int program = 0;
+
+	if (!given || sscanf(given, "%d %u %u %n", &task->is_batch, &task->rank, &task->size, &program) < 3)
+		return 0;
+	argv[0] = full_path(given + program);
+	task->command = take_command(argc, argv);
+	task->image = cw_variable(CW_IMAGE_VARIABLE);
+	unsetenv(TASK_VARIABLE);
+	unsetenv(CW_IMAGE_VARIABLE);
+	if (task->is_batch) {
+		task->restarts = (unsigned)atoi(cw_variable("SLURM_RESTART_COUNT"));
+		task->rank = 0;
+		task->size = 1;
+		unsetenv(STEPS_VARIABLE); /* it may be that of the job which has submitted this one */
+	}
+	return 1;
+}
+
 int main(int argc, char **argv)
 {
 	struct task task = { .step_daemon = getppid() };
-	char *given = getenv(TASK_VARIABLE), *state = getenv(STATE_VARIABLE);
-	int program = 0, variables = 0, link[2];
+	int variables = 0, link[2];
 	sigset_t all;
 
-	if (!given || sscanf(given, "%d %u %u %n", &task.is_batch, &task.rank, &task.size, &program) < 3) {
-		fputs("cw-task is started by cw-snapshot's plugin for Slurm; see docs/guides/slurm-cluster.md\n", stderr);
-		return EXIT_USAGE;
-	}
-	argv[0] = full_path(given + program);
-	task.command = take_command(argc, argv);
-	unsetenv(TASK_VARIABLE);
+	prctl(PR_SET_NAME, "cw-task"); /* the plugin may have started us by a descriptor */
 	sigfillset(&all);
 	sigprocmask(SIG_BLOCK, &all, &task.mask);
+	if (!read_plugins_variables(&task, argc, argv)) {
+		if (!cw_is_inner() || argc < 2) {
+			fputs("cw-task is started by cw-snapshot's plugin for Slurm; see docs/guides/slurm-cluster.md\n", stderr);
+			return EXIT_USAGE;
+		}
+		task.command = take_command(argc, argv) + 1;
+		task.command[0] = strchr(task.command[0], '/') ? task.command[0] : full_path(task.command[0]);
+		task.container = 1;
+		if (!cw_ask_outer(&task))
+			cw_execute(&task);
+	}
+	char *state = strdup(cw_variable(STATE_VARIABLE));
 	if (!state || sscanf(state, "%*u %15s %lf %n", task.choice, &task.wait, &variables) < 2)
 		cw_execute(&task);
 	task.gpu_variables = state + variables;
-	if (task.is_batch) {
-		task.restarts = (unsigned)atoi(cw_variable("SLURM_RESTART_COUNT"));
-		task.rank = 0;
-		task.size = 1;
-		unsetenv(STEPS_VARIABLE); /* it may be that of the job which has submitted this one */
-	}
 	int signals = signalfd(-1, &all, SFD_CLOEXEC);
 	pid_t reaper = signals < 0 || pipe2(link, O_CLOEXEC) ? -1 : fork();
 	if (reaper < 0)

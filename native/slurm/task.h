@@ -2,12 +2,18 @@
 #ifndef CW_TASK_H
 #define CW_TASK_H
 
+#include "image_stamp.h"
+
 #include <signal.h>
 
 /* "JOB CHOICE SECONDS VARIABLE...", from spank.c. */
 #define STATE_VARIABLE "SLURM_CW_SNAPSHOT"
 /* The numbers of the steps that may be resumed, as in ",0,3,". The batch script's cw-task sets it. */
 #define STEPS_VARIABLE STATE_VARIABLE "_STEPS"
+
+/* Where the agent's socket is. In Apptainer, that folder is mounted over one that lies beside cw-task. */
+#define AGENT_FOLDER	   "/run/cw-snapshot"
+#define INNER_AGENT_FOLDER "/.singularity.d/actions/slurm-plugin"
 
 struct task {
 	char **command;
@@ -16,7 +22,10 @@ struct task {
 	char choice[16]; /* of --snapshot */
 	double wait; /* seconds, for the decision after a requeue */
 	char *gpu_variables; /* NAME=VALUE, separated by spaces; empty unless the policy has `gpu: true` */
-	pid_t step_daemon;
+	pid_t step_daemon; /* our parent; for an inner cw-task, that is Apptainer */
+	unsigned container; /* for an inner cw-task, which of the outer one's containers it is in, from 1; else 0 */
+	int inner_waits; /* that container may resume */
+	const char *image; /* the stamp of the container's image, or empty */
 	sigset_t mask; /* as Slurm has left it */
 };
 
@@ -33,6 +42,19 @@ _Noreturn void cw_supervise(const struct task *task, int front, int signals);
 /* Set the variables without which the task could not be taken. Returns whether those for GPUs are among them. */
 int cw_set_variables(const struct task *task);
 
+/* Set the variables that make Apptainer start an inner cw-task, and return a listener for those; or -1. */
+int cw_await_containers(void);
+
+/* Accept an inner cw-task and tell it its settings. That of container number `waiting` is to wait for a restore. */
+void cw_answer_container(const struct task *task, int listener, unsigned waiting);
+
+/* Return whether Apptainer has started this process, through apptainer.sh. */
+int cw_is_inner(void);
+
+/* In an inner cw-task, get the settings. Returns 0 if the command is to run without us. */
+int cw_ask_outer(struct task *task);
+
+/* Return a variable of the environment, or an empty string. An inner cw-task has Slurm's from the outer one. */
 const char *cw_variable(const char *name);
 
 #endif

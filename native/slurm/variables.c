@@ -6,21 +6,33 @@
 #include "../standby/jax.h"
 #include "added_variables.h"
 
+#include <fcntl.h>
 #include <libgen.h>
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/utsname.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #define GAP_VARIABLE   "CWSNAP_HIDE_GAP"
 #define OFFER_VARIABLE "CWSNAP_NCCL_OFFER"
 #define HOST_PREFIX    "cw-slurm-"
 
-const char *cw_variable(const char *name)
+/* A container may have musl, or too old a glibc. No program would start there with our library. */
+static int can_load(const char *library)
 {
-	return getenv(name) ?: "";
+	int status = 0;
+	pid_t trial = fork();
+
+	if (!trial) {
+		dup2(open("/dev/null", O_WRONLY), STDERR_FILENO);
+		setenv("LD_PRELOAD", library, 1);
+		execl("/bin/sh", "sh", "-c", ":", NULL);
+		_exit(0);
+	}
+	return trial < 0 || waitpid(trial, &status, 0) < 0 || !status;
 }
 
 /* Preload a library that lies beside this program. Returns whether the task will have it. */
@@ -33,7 +45,7 @@ static int preload(const char *name, int is_last)
 		return 1;
 	/* ld.so(8): spaces and colons separate the entries. */
 	if (readlink("/proc/self/exe", self, sizeof(self) - 1) < 0 || strpbrk(self, " :") ||
-	    asprintf(&library, "%s/%s", dirname(self), name) < 0 || access(library, R_OK))
+	    asprintf(&library, "%s/%s", dirname(self), name) < 0 || access(library, R_OK) || !can_load(library))
 		return 0;
 	return asprintf(&list, "%s%s%s", is_last ? others : library, *others ? ":" : "", is_last ? library : others) > 0 &&
 	       !setenv("LD_PRELOAD", list, 1);

@@ -63,6 +63,9 @@ def root_of(pid: int, container: Container) -> ContainerRoot:
     """
     root = ContainerRoot(pid, container.upper)
     root.is_nodes = container.runtime == SLURM
+    if container.task:
+        root.task_began_ns = container.task.began_ns
+        root.is_apptainers = container.task.container > 0
     if container.runtime == SANDBOX:
         user = rights.of_process(pid)
         if user.uid != 0:

@@ -89,7 +89,8 @@ def _is_slurm_task(init: int) -> bool:
     too, so a restore must never rewind it.
     """
     with suppress(*_GONE):
-        return bool(slurm_tasks.of_pid(init))
+        is_wrapper = procfs.read_stat(init).comm == slurm_tasks.REAPER
+        return bool(slurm_tasks.step_of(init) if is_wrapper else slurm_tasks.of_pid(init))
     return False
 
 
@@ -123,7 +124,7 @@ def output_terminals(container: Container | None) -> set[str]:
     """Return the terminal through which `srun --unbuffered` passes a task's output. It is no process's
     controlling terminal.
     """
-    if container is None or container.runtime != SLURM:
+    if container is None or not (container.runtime == SLURM or container.task):
         return set()
     targets = {descriptor.fd: descriptor.target for descriptor in procfs.descriptors(container.init)}
     stdin = targets.get(0, "")

@@ -34,6 +34,20 @@ class Volume:
 
 
 @dataclass(frozen=True, slots=True)
+class TaskStart:
+    """What cw-task says about the start of a Slurm task. Its user can forge it, which affects only that
+    user's job.
+    """
+
+    began_ns: int
+    """In nanoseconds since 1970, by the clock that stamps files."""
+    container: int = 0
+    """In Apptainer: which of the containers that the task has started this one is, from 1. Otherwise 0."""
+    image: str = ""
+    image_digest: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class Container:
     """A running container or sandbox. Fields that its runtime does not provide are empty."""
 
@@ -69,6 +83,8 @@ class Container:
     """Whether the container has a network namespace other than its runtime's, which is normally the
     host's.
     """
+    task: TaskStart | None = None
+    """For a sandbox: set if its processes are a Slurm task behind cw-task, whose cw-reaper is `init`."""
 
     @property
     def owner(self) -> str:
@@ -79,7 +95,8 @@ class Container:
 
     def to_json(self) -> StoredContainerJson:
         """Return the fields that still mean something when the container is gone."""
-        lasting = {name: value for name, value in asdict(self).items() if name not in ("init", "upper")}
+        passing = ("init", "upper", "task")
+        lasting = {name: value for name, value in asdict(self).items() if name not in passing}
         lasting |= {"volumes": [asdict(volume) for volume in self.volumes], "owner": self.owner}
         return cast("StoredContainerJson", lasting)
 

@@ -91,8 +91,10 @@ def of_pid(pid: int) -> Container | None:
         if sandboxes.identity(pid) == sandboxes.identity(os.getpid()):
             return slurm_tasks.of_pid(pid)
         bundle = _bundle_of(pid, bundles.running())
-        container = container_details.describe(bundle) if bundle else sandboxes.of_pid(pid)
-        return _refuse_unclaimed_pod(container) if container else None
+        if bundle:
+            return _refuse_unclaimed_pod(container_details.describe(bundle))
+        sandbox = sandboxes.of_pid(pid)
+        return _refuse_unclaimed_pod(slurm_tasks.in_sandbox(pid, sandbox)) if sandbox else None
 
 
 def bundle_of_pid(pid: int) -> OciBundle | None:

@@ -3,6 +3,8 @@
 Slurm runs the tasks of a job's step below a slurmstepd. A task that we can take has our wrapper process, the
 *reaper*, as the parent of its root process. We treat it as a container whose first process is the reaper.
 A restored root is a child of cw-init instead, which refers to the new task's reaper as its *placeholder*.
+
+In a container of pyxis or Apptainer, the reaper runs inside. The task is then a sandbox with that reaper.
 """
 
 from __future__ import annotations
@@ -11,12 +13,13 @@ import os
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes import sandboxes
 from cw_snapshot.snapshot.runtimes.bundles import program_of
-from cw_snapshot.snapshot.runtimes.container import SLURM, Container
+from cw_snapshot.snapshot.runtimes.container import SLURM, Container, TaskStart
 
 BATCH = "batch"
 REAPER = "cw-reaper"
@@ -25,6 +28,12 @@ REAPER = "cw-reaper"
 _ESTABLISHED = "01"
 _LOOPBACK = "0100007F"
 _TITLE = re.compile(r"slurmstepd: \[([0-9]+)\.([^\] ]+)")
+_START = re.compile(
+    r"/memfd:cw-task-start (?P<container>[0-9]{1,9}) (?:(?:(?P<digest>[0-9a-f]{16})|-) (?P<image>.*))? "
+    r"\(deleted\)",
+    re.DOTALL,
+)
+"""The name of an empty memfd of the reaper (native/slurm/supervisor.c)."""
 
 
 class SlurmStepId(NamedTuple):
@@ -77,6 +86,28 @@ def of_pid(pid: int) -> Container | None:
     if sandboxes.identity(reaper) != our_identity or sandboxes.identity(pid) != our_identity:
         return None
     return Container(SLURM, f"{step}-{reaper}", str(step), reaper, uid=uid_of(reaper))
+
+
+def start_of(reaper: int) -> TaskStart | None:
+    """Return what a reaper says about its start; None for one of release c2abaf65, or any other process."""
+    for descriptor in procfs.descriptors(reaper):
+        said = _START.fullmatch(descriptor.target)
+        if said:
+            began_ns = (procfs.PROC / f"{reaper}/fd/{descriptor.fd}").stat().st_ctime_ns
+            image = "".join(filter(str.isprintable, said["image"] or ""))
+            return TaskStart(began_ns, int(said["container"]), image, said["digest"] or "")
+    return None
+
+
+def in_sandbox(pid: int, sandbox: Container) -> Container:
+    """Add to the sandbox of a process what its task says, if the process is the task's wrapper or root."""
+    reaper = _reaper_of(pid)
+    # A reaper outside has only started the sandbox.
+    is_inside = reaper and sandboxes.identity(reaper) == sandboxes.identity(sandbox.init)
+    start = start_of(reaper) if is_inside and step_of(reaper) else None
+    if start is None:
+        return sandbox
+    return replace(sandbox, init=reaper, image=start.image, image_digest=start.image_digest, task=start)
 
 
 def _reaper_of(pid: int) -> int:

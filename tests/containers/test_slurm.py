@@ -1,4 +1,4 @@
-"""A user's sandbox in a real Slurm, behind cw-standby. The batch script is that of docs/guides/slurm.md."""
+"""A user's sandbox in a real Slurm, behind cw-standby. The batch script is that of the reference."""
 
 from __future__ import annotations
 
@@ -42,9 +42,7 @@ def slurm(lasting: Path, plugins: str) -> Iterator[Slurm]:
 
 
 def documented(sandbox: list[str], command: str) -> str:
-    (script,) = re.findall(
-        r"```bash\n([^`]*cw-standby[^`]*)```", (PAGE.parents[1] / "guides/slurm.md").read_text()
-    )
+    script = re.findall(r"```bash\n([^`]*cw-standby[^`]*)```", PAGE.read_text())[0]
     script = re.sub(r"apptainer exec .*\.sif", lambda _: shlex.join(sandbox), script)
     return re.sub(r"torchrun .*", command, script)
 

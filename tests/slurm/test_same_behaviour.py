@@ -71,7 +71,7 @@ SCRIPTS = {
     "pgrep": "srun sh -c 'pgrep -fc \"only-[h]ere-$SLURM_JOB_ID\"; exit' only-here-$SLURM_JOB_ID",
     "limits": "ulimit -n 333 -s 4444; umask 027; srun sh -c 'cat /proc/self/limits; umask; nice'",
     "inherited": "srun grep -E '^(Sig[BI]|NoNew|Cap|[UG]id|Groups|Cpus_a)' /proc/self/status; srun ls /proc/self/fd",
-    "variables": "srun env | cut -d= -f1 | grep -vx SLURM_CW_SNAPSHOT | sort",
+    "variables": "srun env -0 | cut -zd= -f1 | tr '\\0' '\\n' | grep -vE 'SLURM_CW_SNAPSHOT|CWSNAP_ADDED|APPTAINER_MOUNT' | sort",
     "no export": "#SBATCH --export=NIL\nSRUN /bin/echo bare",
     "task prolog": "printf '#!/bin/sh\\necho export A=b' >prolog; chmod +x prolog; srun --task-prolog=$PWD/prolog printenv A",
     "setuid": "./id -u; srun ./id -u",

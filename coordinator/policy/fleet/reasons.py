@@ -17,7 +17,7 @@ MOST_STEPS = 1000
 MOST_STEPS_AT_ONCE = 64
 SHORT_GRACE_FIX = "raise Slurm's GraceTime, or the chart's `saveSeconds`"
 _GUIDE = "docs/guides/slurm-cluster.md"
-_SCRIPTS_REFERENCE = "docs/reference/slurm-scripts.md"
+_CONTAINERS_REFERENCE = "docs/reference/slurm-containers.md"
 _COMMON_TEXTS = {
     "observed": ("it would be protected, but its policy only observes", "write `unchanged_jobs: protect`"),
     "too-young": ("it has no snapshot yet", "wait for its first take"),
@@ -80,7 +80,18 @@ SLURM_TEXTS = _COMMON_TEXTS | {
     "heterogeneous": ("it is heterogeneous", "submit it as one component, without `:` or hetjob"),
     "terminal": ("it has a terminal", "leave out --pty"),
     "mpi": ("its tasks are connected to Slurm's MPI server", "give srun --mpi=none, unless it uses MPI"),
-    "container": ("it runs in a container", f"start it through cw-standby; see {_SCRIPTS_REFERENCE}"),
+    "container": (
+        "it runs in a container of a kind, or starts one in a way, that can't be resumed",
+        f"use pyxis, or start one Apptainer container at a time; see {_CONTAINERS_REFERENCE}",
+    ),
+    "container-root": (
+        "its container shows its user as root",
+        "give srun --no-container-remap-root, or leave out Apptainer's --fakeroot",
+    ),
+    "container-mounts": (
+        "its container lacks cw-task or the agent's socket",
+        f"run `start-cluster` again, which gives enroot the mounts; see {_CONTAINERS_REFERENCE}",
+    ),
     "input": ("srun passes it input, which would begin again", "let the program open the file itself"),
     "output": ("its script would empty the file with its results", "write `>>`, or name the file *.log"),
     "piped-output": (

@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
 from cw_snapshot.coordinator.policy.fleet import reasons
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
+from cw_snapshot.coordinator.policy.slurm import containers
 from cw_snapshot.coordinator.policy.slurm.attempts import AttemptTracker
 from cw_snapshot.coordinator.protocol.lifecycle.protection import fault_among
 from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_ADOPT, AdoptTasksQuestion
@@ -139,7 +140,10 @@ class StepAdopter:
         record = selected.record
         job_id_by_step = {step.step: step.id for step in record.running}
         finished = {
-            step.step for step in record.steps if (step.attempt, step.state) == (record.attempt, "finished")
+            step.step
+            for step in record.steps
+            # The tasks of a container's step may start another.
+            if (step.attempt, step.state) == (record.attempt, "finished") and not step.container
         }
         # One more than the limit, so that the excess gets reported.
         steps = dict(list(selected.steps.items())[: reasons.MOST_STEPS_AT_ONCE + 1])
@@ -175,6 +179,8 @@ class StepAdopter:
             return
         faults = {node: self.node_faults[node] for node in survey.nodes if node in self.node_faults}
         reason = _why_unprotected(selected, step, survey) or fault_among(faults)
+        if not reason and containers.is_before_saved(selected.record, step, survey, selected.job.nodes):
+            return
         if reason:
             selected.record = self._documents.change_if_needed(
                 selected.record, lambda stored: stored.reasons.update({step: reason})
@@ -244,17 +250,18 @@ class StepAdopter:
             layout=survey.layout if gpu else "",
             variables=first_task["variables"],
         )
+        containers.note_container(protected_step, first_task, selected.job.nodes)
         record = ClusterJob(
             id=job_id,
             incarnation=0,
             nodes=survey.nodes,
-            command=first_task["command"],
+            command=(first_task.get("container") or first_task)["command"],
             started=now_text(),
             labels=labels,
             owner=owner,
             kind="containers",
             should_run=True,
-            folder=first_task["folder"],
+            folder=protected_step.folder,
         )
         if first_task["state"] == "started":  # `cluster import` rebuilds the record of a restored job
             with self._jobs.lock(job_id):
@@ -292,6 +299,7 @@ def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> Un
     could_be_protected = reason is None or reason.code == "no-plugin"
     if selected.rule.mode == "observe" and could_be_protected:
         return UnprotectedReason("observed")
+    reason = reason or containers.why_unprotected(survey)
     if reason:
         return reason
 

@@ -6,6 +6,9 @@ from typing import NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic
 
+STARTING = "starting"
+"""The state of a task for which Apptainer makes or removes a container."""
+
 
 class SlurmRulesQuestion(TypedDict):
     text: str
@@ -13,6 +16,18 @@ class SlurmRulesQuestion(TypedDict):
 
 
 SLURM_RULES = Topic[SlurmRulesQuestion, NoAnswer]("slurm-rules")
+
+
+class InnerWrapper(TypedDict):
+    """The second wrapper of a task, in a container that the first one's command has started."""
+
+    number: int
+    """Which of the task's containers it is in, from 1."""
+    outer: int
+    """The pid of the first wrapper's cw-reaper."""
+    command: list[str]
+    """Only for rank 0."""
+    folder: str
 
 
 class WrappedTask(TypedDict):
@@ -41,6 +56,12 @@ class WrappedTask(TypedDict):
     """The session ids of its processes; only for a batch script."""
     job: NotRequired[str]
     """The id under which the node has recorded it as a tree; only for rank 0."""
+    has_own_paths: NotRequired[bool]
+    """Whether it is in a container that has a folder of the node at another path; only while it waits."""
+    container: NotRequired[InnerWrapper]
+    """Set if the task's command has started Apptainer. `pid`, `starttime` and `tether` are then those of the
+    wrapper inside, and `command`, `folder` and `variables` remain those of Slurm's task.
+    """
 
 
 class StepOnNode(TypedDict):

@@ -59,6 +59,11 @@ def step_digests(step: str, folder: str, command: Sequence[str], nodes: Collecti
     return digests_of([BATCH] if step == BATCH else [folder, *command], nodes)
 
 
+def container_digests(folder: str, command: Sequence[str], nodes: Collection[str]) -> CommandDigests:
+    """Return the digests by which the command in a task's container is recognized after a requeue."""
+    return digests_of([folder, *command], nodes)
+
+
 class RequeueCause(StrEnum):
     UNKNOWN = ""
     PREEMPTION = "preemption"
@@ -109,6 +114,17 @@ class ProtectedStep:
     """The attempt in which it was abandoned for a start from the top; 0 if it was not."""
     anew_cause: str = ""
     """The `OutcomeCause` of that start."""
+    container: int = 0
+    """If its trees are the commands of Apptainer's containers: which container of each task, from 1. After a
+    requeue its tasks start from the top, and that container waits for the restore.
+    """
+    container_digests: CommandDigests | None = None
+    """Of the command in that container."""
+
+    def has_container_command(self, digests: CommandDigests) -> bool:
+        """Dates and times may differ, since the container's number identifies it."""
+        saved = self.container_digests
+        return saved is not None and saved.without_times == digests.without_times
 
 
 @dataclass(slots=True)
@@ -242,6 +258,15 @@ class SlurmJobRecord:
         """Return whether a restore of this step has begun in this attempt, and has not been undone."""
         return number in self.starts and self.starts[number].outcome in ("restoring", "resumed", "failed")
 
+    def awaited_container(self, number: str) -> ProtectedStep | None:
+        """Return the saved step that this step is to continue in one of its containers, until that is
+        decided.
+        """
+        start = self.starts.get(number)
+        if start is None or start.outcome not in ("waiting", "restoring"):
+            return None
+        return next((step for step in self.steps if step.id == start.id and step.container), None)
+
     def note_cause(self, cause: RequeueCause) -> None:
         """Record why the attempt has ended. A cause that allows resuming is never replaced."""
         if not self.cause.resumes:
@@ -373,7 +398,12 @@ class SlurmJobRecord:
     def _may_be_another(self, saved: ProtectedStep, number: str, variables: str) -> bool:
         """Return whether a waiting step with a saved one's command may be another step of the script."""
         steps_with_same_command = [
-            step for step in self.steps if step is not saved and step.digests == saved.digests
+            step
+            for step in self.steps
+            # The earlier containers of a step are not other steps.
+            if step.digests == saved.digests
+            and step is not saved
+            and not (step.step == saved.step and step.container != saved.container)
         ]
         finished = [step for step in steps_with_same_command if step.state == "finished"]
         # The script runs its finished steps again, and this may be one of them.
@@ -396,6 +426,7 @@ class SlurmJobRecord:
     def note_resumed(self, number: str) -> None:
         start = self.starts[number]
         start.outcome = "resumed"
+        self.reasons.pop(number, None)
         for step in self.steps:
             if step.id == start.id:
                 step.attempt = self.attempt

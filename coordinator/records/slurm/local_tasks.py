@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.runtimes.slurm_tasks import start_of
 
 ADOPTED = b"A"
 SAVED = b"S"
@@ -55,6 +56,12 @@ class WrapperFacts:
     """The value of `--snapshot`."""
     command: list[str]
     withholds_exit: bool = False
+    is_marked: bool = False
+    """Whether it is adopted or saved."""
+    container: int = 0
+    """As in `TaskStart`. With a number, this is an inner wrapper: one in a container that another's command
+    has started.
+    """
 
 
 def parse(data: bytes) -> WrapperFacts | None:
@@ -73,6 +80,7 @@ def parse(data: bytes) -> WrapperFacts | None:
         wait_seconds=int(head["wait_seconds"]),
         choice=head["choice"],
         command=command,
+        is_marked=head["mark"].encode() in (ADOPTED, SAVED),
     )
 
 
@@ -81,7 +89,9 @@ def read(pid: int) -> WrapperFacts | None:
     with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
         facts = parse(os.pread(fd, _MOST_BYTES, 0))
         withholds_exit = any(descriptor.target == _WITHHOLDS_EXIT for descriptor in procfs.descriptors(pid))
-        return facts and replace(facts, withholds_exit=withholds_exit)
+        start = start_of(pid)
+        container = start.container if start else 0
+        return facts and replace(facts, withholds_exit=withholds_exit, container=container)
     return None
 
 

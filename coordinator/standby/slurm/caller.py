@@ -39,8 +39,10 @@ class CallingTask:
         # The peer is a cw-reaper, whose parent is cw-task, whose parent is slurmstepd.
         parent = procfs.read_stat(peer.pid).ppid
         daemon = procfs.read_stat(parent).ppid
+        facts = local_tasks.read(peer.pid)
+        if facts and facts.container:  # Apptainer and the outer wrapper are in between
+            daemon = next(filter(served_by, procfs.ancestors(peer.pid)), daemon)
         step = served_by(daemon)
-        facts = local_tasks.read(peer.pid) if step else None
         peer.confirm()
         if step is None or facts is None:
             raise UnknownPeerError()

@@ -9,7 +9,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.messages.slurm import SlurmConnectionsAnswer, SlurmTasksQuestion
 from cw_snapshot.coordinator.records.commands import digest
-from cw_snapshot.coordinator.standby.slurm import tasks
+from cw_snapshot.coordinator.standby.slurm import containers, tasks
 from cw_snapshot.coordinator.standby.slurm.handlers import trees_of_task
 from cw_snapshot.snapshot.kernel import orphans, procfs
 from cw_snapshot.snapshot.network.socket_peers import TcpConnection, tcp_to_outside
@@ -30,7 +30,8 @@ def _roots(daemon: int, uid: int, settings: Settings) -> Iterator[int]:
             continue
         yield child
         # A restored tree is no child of its task's cw-reaper.
-        for task in filter(None, map(tasks.wrapped_task, orphans.children_by_age(child)[:1])):
+        reapers = [containers.inner_reaper(outer) or outer for outer in containers.reapers_of(child)]
+        for task in filter(None, map(tasks.wrapped_task, reapers)):
             trees = trees_of_task(settings, task["rank"], task["pid"], task["starttime"])
             yield from (view.record.root_pid for view in trees)
 

@@ -8,6 +8,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import process_key
+from cw_snapshot.coordinator.standby.slurm import containers
 from cw_snapshot.snapshot.kernel import orphans, procfs
 
 _MOST_PROCESSES = 64
@@ -21,8 +22,14 @@ def trees_of_task(settings: Settings, rank: int, reaper: int, starttime: int) ->
 
 
 def _roots(settings: Settings, rank: int, reaper: int, starttime: int) -> list[int]:
-    """Return the first process of a task; none if that has exited."""
+    """Return the first process of a task; none if that has exited. With Apptainer, which catches all signals
+    and passes them on, return the first process in the container, and any script around it.
+    """
     with dropping(OSError, procfs.ProcessGoneError):
+        inner = containers.inner_reaper(reaper)
+        if inner:
+            scripts = [pid for pid in orphans.children_by_age(reaper)[:1] if not containers.is_apptainer(pid)]
+            return [*scripts, *_roots(settings, rank, inner, procfs.read_stat(inner).starttime)]
         # A restored tree is no child of its cw-reaper.
         roots = [view.record.root_pid for view in trees_of_task(settings, rank, reaper, starttime)]
         return roots or orphans.children_by_age(reaper)[:1]

@@ -5,6 +5,7 @@ repeats its question until the answer is final (docs/internals/slurm.md).
 
 - The batch script starts at once, unless it was saved itself. It is told which of its steps may resume.
 - For a step, rank 0 looks for a matching saved step, and starts a process that restores it (`restorer.py`).
+  If that step ran in Apptainer, the tasks start, and a wrapper in the container asks in their place.
   All tasks follow the outcome in the job's record, `record.starts[step]`. It is `waiting` or `restoring`, and
   in the end `resumed`, `anew` (start from the top) or `failed`.
 """
@@ -23,11 +24,18 @@ from cw_snapshot.coordinator.policy.slurm.attempts import enter_attempt, is_of_a
 from cw_snapshot.coordinator.policy.slurm.rebuilding import may_be_behind, rebuild_record
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.slurm.documents import restore_hold
-from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, step_digests
+from cw_snapshot.coordinator.records.slurm.job_record import (
+    ProtectedStep,
+    SlurmJobRecord,
+    container_digests,
+    step_digests,
+)
 from cw_snapshot.coordinator.records.slurm.starts_anew import count_starts_anew, way_back
 from cw_snapshot.coordinator.records.store_check import last_check
 from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.standby.slurm import containers
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.standby.slurm.handlers import trees_of_task
 from cw_snapshot.coordinator.standby.slurm.tasks import wrapped_task
@@ -50,7 +58,7 @@ _restoring: set[int] = set()
 
 
 def answer(caller: CallingTask, waited: int) -> str:
-    """Return `wait`, `restoring`, `restored [LINE]`, `fail`, or `start STEPS LINE`.
+    """Return `wait`, `restoring`, `restored [LINE]`, `fail`, `enter CONTAINER`, or `start STEPS LINE`.
 
     STEPS has the numbers of the steps that may resume, between commas, or is `-`. LINE is for the user.
 
@@ -58,9 +66,12 @@ def answer(caller: CallingTask, waited: int) -> str:
     :raises CwError: the store or Slurm is away. The task then asks again, until its own time is over.
     """
     # A step's tasks on this node share one answer. Rank 0 has its own, since it also starts the restorer.
-    key = (caller.daemon, caller.facts.rank == 0)
+    key = (caller.daemon, caller.facts.rank == 0, caller.facts.container)
     seconds_left = caller.facts.wait_seconds - waited
-    return _answers.get(key, partial(_decide, caller, seconds_left), caller.poll_seconds)
+    word = _answers.get(key, partial(_decide, caller, seconds_left), caller.poll_seconds)
+    if caller.facts.container and word.startswith("restored"):
+        local_tasks.leave_mark(containers.outer_reaper(caller.peer.pid), local_tasks.ADOPTED)
+    return word
 
 
 def _decide(caller: CallingTask, seconds_left: int) -> str:
@@ -125,6 +136,12 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
             record, lambda stored: stored.match(step, task["size"], digests, task["variables"])
         )
 
+    saved = record.awaited_container(step)
+    if saved and not caller.facts.container:
+        return f"enter {saved.container}"
+    if saved and is_first:
+        record = _check_container_command(caller, record, saved)
+
     has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
     if seconds_left < 0 and not has_restorer:
         why = "the agent on the node of its first task does not work"
@@ -144,6 +161,19 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
         _restoring.add(caller.daemon)
         runtime.start_thread(_run_restorer, caller, seconds_left, name="restorer")
     return "restoring" if has_restorer else "wait"
+
+
+def _check_container_command(
+    caller: CallingTask, record: SlurmJobRecord, saved: ProtectedStep
+) -> SlurmJobRecord:
+    """Decide that the step starts from the top, if its waiting container has another command than `saved`."""
+    step = caller.step.step
+    task = wrapped_task(caller.peer.pid)
+    nodes = node_lists.parse(record.nodes)
+    if task is None or saved.has_container_command(container_digests(task["folder"], task["command"], nodes)):
+        return record
+    why = f"container {saved.container} of step {step} has another command or folder than before the requeue"
+    return caller.documents.change(record, lambda stored: stored.start_anew(step, why, OutcomeCause.CHANGED))
 
 
 def _start(caller: CallingTask, record: SlurmJobRecord, steps: str, why: str) -> str:

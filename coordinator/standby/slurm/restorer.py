@@ -43,6 +43,7 @@ from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import RestartFacts, StartAnew, why_start_anew
+from cw_snapshot.coordinator.protocol.messages.slurm import STARTING, WrappedTask
 from cw_snapshot.coordinator.records import requester
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
@@ -152,6 +153,8 @@ class StepRestorer:
         name = f"{self._record.number}.{self._step}"
         nodes = node_lists.parse(self._record.nodes)
         survey = survey_steps(self._cluster, {name: (self._record.uid, nodes)})[name]
+        if any(self._has_yet_to_enter(task) for task in survey.tasks):
+            return replace(facts, obstacle="some of its tasks have not started their container")
         if survey.reason or any(task["state"] != "waiting" for task in survey.tasks):
             return ruled_out(OutcomeCause.RESTORE_FAILED, "some of its tasks have not waited for a restore")
         if not survey.is_complete:
@@ -174,6 +177,10 @@ class StepRestorer:
         except CwError as error:
             return self._after_failure(facts, error)
         return replace(facts, objection=objection) if objection else None
+
+    def _has_yet_to_enter(self, task: WrappedTask) -> bool:
+        number = task["container"]["number"] if "container" in task else 0
+        return number < self._saved.container and task["state"] in ("waiting", "started", STARTING)
 
     def _after_failure(self, facts: RestartFacts, error: CwError) -> RestartFacts:
         # A folder that is not mounted yet has no repository, and an administrator may still supply a key.
@@ -221,7 +228,10 @@ class StepRestorer:
             is_other_runs=lambda commit: commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW,
             asks_caches=bool(settings.cache_size) or interruption.last_end.is_cached,
         )
-        order = ResumeOrder(job, source, FilePolicy(self._record.files), interruption=interruption)
+        # A start from the top puts checkpoints back from outside the container, by the same paths.
+        has_own_paths = any(task.get("has_own_paths") for task in survey.tasks)
+        files = FilePolicy.REWIND if has_own_paths else FilePolicy(self._record.files)
+        order = ResumeOrder(job, source, files, interruption=interruption)
         return resume_job(order, partial(self._restore, survey), settings).objection
 
     def _restore(self, survey: StepSurvey, request: RestoreRequest, repository: Repository) -> RestoreReport:

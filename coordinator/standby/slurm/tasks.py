@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.protocol.messages.slurm import (
+    STARTING,
     AdoptTasksQuestion,
     SlurmTasksAnswer,
     SlurmTasksQuestion,
@@ -31,7 +32,7 @@ from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import container_log, process_key
 from cw_snapshot.coordinator.records.slurm import local_tasks
-from cw_snapshot.coordinator.standby.slurm import obstacles
+from cw_snapshot.coordinator.standby.slurm import containers, obstacles
 from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of, trees_of_task
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import orphans, procfs
@@ -81,6 +82,10 @@ def _local_daemons() -> Iterator[tuple[int, SlurmStepId]]:
                 yield pid, step
 
 
+def steps_by_daemon() -> dict[int, SlurmStepId]:
+    return dict(_local_daemons())
+
+
 def _unless_ending(settings: Settings, daemon: int, uid: int, step: SlurmStepId) -> StepOnNode | None:
     with dropping(OSError, procfs.ProcessGoneError):
         return _describe(daemon, uid, settings, is_batch=step.step == BATCH)
@@ -94,8 +99,8 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         is_starting = procfs.read_stat(child).comm.startswith("slurmstepd")
         if is_starting or uid_of(child) != uid:
             continue
-        # In a wrapped task, the child is cw-task, and its oldest child is cw-reaper.
-        grandchildren = orphans.children_by_age(child)
+        # In a wrapped task, the child is cw-task, whose child is cw-reaper.
+        grandchildren = containers.reapers_of(child)
         task = wrapped_task(grandchildren[0]) if grandchildren else None
         if task is None:
             reason = reason or obstacles.of_unwrapped(child)
@@ -103,6 +108,10 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         task["has_handler"] = has_handler(settings, task["rank"], task["pid"], task["starttime"])
         if is_batch:
             task["sessions"] = sessions_of(settings, task["rank"], task["pid"], task["starttime"])
+        outer = task["pid"]
+        task = _with_container(task)
+        if task["state"] == "waiting" and containers.has_own_paths(task["pid"]):
+            task["has_own_paths"] = True
         if task["rank"] == 0:
             for view in trees_of_task(settings, 0, task["pid"], task["starttime"]):
                 task["job"] = view.record.id
@@ -110,9 +119,54 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         # Check only the first task: those of a node are alike, and each check costs time.
         is_running = task["state"] == "started" and not task["is_saved"]
         if len(tasks) == 1 and is_running:
-            reason = reason or obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=is_batch)
+            if "container" in task:
+                reason = reason or obstacles.around_container(outer, task["pid"], is_batch=is_batch)
+            is_script = is_batch and "container" not in task
+            reason = reason or obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=is_script)
     evidence = reason.evidence[:_LONGEST_EVIDENCE] if reason else ""
     return {"tasks": tasks, "reason": reason.code if reason else "", "evidence": evidence}
+
+
+def _with_container(outer: WrappedTask) -> WrappedTask:
+    """Return the task with the inner wrapper in its place, if its command has started Apptainer."""
+    reaper = containers.inner_reaper(outer["pid"])
+    facts = local_tasks.read(reaper) if reaper else None
+    inner = wrapped_task(reaper) if facts else None
+    if not (facts and inner):
+        is_starting = outer["state"] == "started" and containers.is_starting(outer["pid"])
+        return {**outer, "state": STARTING} if is_starting else outer
+    return {
+        **outer,
+        "pid": inner["pid"],
+        "starttime": inner["starttime"],
+        # Only the outer one gets Slurm's signals, and a script may not pass them on.
+        "state": inner["state"] if outer["state"] == "started" else outer["state"],
+        "is_saved": inner["is_saved"],
+        "tether": inner["tether"],
+        "gpu": inner["gpu"],
+        "container": {
+            "number": facts.container,
+            "outer": outer["pid"],
+            "command": inner["command"],
+            "folder": inner["folder"],
+        },
+    }
+
+
+def later_container(daemon: int) -> int:
+    """Return the inner cw-reaper of a step's rank 0, if that has started a container since its adoption."""
+    for child in procfs.children(daemon):
+        for outer in containers.reapers_of(child):
+            facts = local_tasks.read(outer)
+            if facts and facts.is_marked and facts.rank == 0:
+                inner = containers.inner_reaper(outer)
+                return inner if inner and is_unadopted(inner) else 0
+    return 0
+
+
+def is_unadopted(reaper: int) -> bool:
+    facts = local_tasks.read(reaper)
+    return facts is not None and facts.state == "started" and not facts.is_marked
 
 
 def wrapped_task(pid: int) -> WrappedTask | None:
@@ -154,6 +208,8 @@ def adopt(_node: str, settings: Settings, question: AdoptTasksQuestion) -> NoAns
         for task in question["tasks"]:
             _record(task, question, settings)
             local_tasks.leave_mark(task["pid"], local_tasks.ADOPTED)
+            if "container" in task:  # after the inner one, for `later_container`
+                local_tasks.leave_mark(task["container"]["outer"], local_tasks.ADOPTED)
     return {}
 
 
@@ -164,6 +220,8 @@ def _record(task: WrappedTask, question: AdoptTasksQuestion, settings: Settings)
     if store.knows(job) and store.find(job).record.standby == key:
         return
     root = _root_of(task)
+    if "container" in task:  # Apptainer may have made a pid namespace
+        root = procfs.ns_pid(root)
     with job_lock(store.lock_path(job), job):
         _, folder = store.next_incarnation(job)
         record = new_record(
@@ -171,8 +229,8 @@ def _record(task: WrappedTask, question: AdoptTasksQuestion, settings: Settings)
             0,
             LaunchedTree(task["pid"], task["starttime"], root),
             root=root,
-            command=task["command"],
-            folder=task["folder"],
+            command=(task.get("container") or task)["command"],
+            folder=(task.get("container") or task)["folder"],
             log=container_log(folder),
             status=folder / "status.json",
             labels=question["labels"],

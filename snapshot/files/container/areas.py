@@ -14,11 +14,12 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, stat_path
 from cw_snapshot.snapshot.kernel.mounts import Mount, parse_mounts
 from cw_snapshot.snapshot.kernel.procfs import PROC
-from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
+from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder, is_runtime_mount
 
 _SHM = "/dev/shm"
 _RUNTIME_SHM = re.compile(r"/(userdata|mounts|sandboxes/[^/]+)/shm$")
 """Matches the host paths at which podman and CRI-O, Docker, and containerd mount a container's /dev/shm."""
+_OVERLAYS = ("overlay", "fuse.fuse-overlayfs")
 _EMPTY_DIR = "/kubernetes.io~empty-dir/"
 _STORED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
 """The mount points at which an emptyDir is stored in the snapshot. Elsewhere an emptyDir tends to hold a data
@@ -35,7 +36,8 @@ def is_unchanged_job(root: Root) -> bool:
     """Return whether a root folder is that of a task of the Slurm plugin, or of a wrapped pod."""
     if not isinstance(root, ContainerRoot):
         return False
-    return root.is_nodes or any(mount.point == WRAPPED_POD_MOUNT for mount in parse_mounts(root.mountinfo))
+    is_slurms = root.is_nodes or root.task_began_ns > 0
+    return is_slurms or any(mount.point == WRAPPED_POD_MOUNT for mount in parse_mounts(root.mountinfo))
 
 
 def innermost(path: str, folders: Collection[str]) -> str:
@@ -69,6 +71,8 @@ class WritableAreas:
         """Whether the container's /dev is a tmpfs that is mounted only in this container, and so vanishes
         with it.
         """
+        self.is_overlay = "/" in visible and visible["/"].kind in _OVERLAYS
+        """Whether the root folder is an overlay, whether or not we know its upper folder."""
         for point, mount in sorted(visible.items()):
             if mount.read_only:
                 continue
@@ -121,6 +125,25 @@ def _is_private(mount: Mount, host_points: Collection[str]) -> bool:
     return mount.point == _SHM and any(_RUNTIME_SHM.search(point) for point in host_points)
 
 
+def _carried_by_task(root: ContainerRoot, mounts: Iterable[Mount], host: Sequence[Mount]) -> list[str]:
+    """Return the mount points whose files are stored for a Slurm task in a container (:mod:`.task_changes`).
+
+    /tmp and /dev/shm are treated as a plain task's, since even private ones are shared with other tasks.
+    """
+    host_devices = {mount.device for mount in host}
+    carried = []
+    for point, mount in sorted({mount.point: mount for mount in mounts}.items()):
+        if mount.read_only or point == "/tmp":
+            continue
+        if point == "/":
+            # `apptainer --writable` changes the image's own folder, which outlasts the job like a volume.
+            if mount.kind in _OVERLAYS or not root.is_apptainers:
+                carried.append(point)
+        elif mount.kind == "tmpfs" and mount.device not in host_devices and not is_runtime_mount(point):
+            carried.append(point)
+    return carried
+
+
 def of_container(root: ContainerRoot) -> WritableAreas:
     """Classify a running container's mounts by whether a snapshot stores their files."""
     if root.is_nodes:  # even a private /tmp is shared with the job's other tasks
@@ -130,6 +153,9 @@ def of_container(root: ContainerRoot) -> WritableAreas:
         host += parse_mounts((PROC / "1/mountinfo").read_bytes())
     mounts = parse_mounts(root.mountinfo)
     areas = WritableAreas(mounts, host, overlay=root.upper is not None)
+    if root.task_began_ns:
+        areas.carried = _carried_by_task(root, mounts, host)
+        areas.left_out = []
     devices = {mount.point: mount.device for mount in mounts}
 
     def is_visible(point: str) -> bool:

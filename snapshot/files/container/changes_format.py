@@ -109,7 +109,8 @@ class ChangeEntry:
     size: int = 0
     target: str = ""
     """For a symbolic link, the path that it points to. For a hard link, another path of the same file, which
-    comes earlier in the snapshot's list of the container's files.
+    comes earlier in the snapshot's list of the container's files. For a folder that a Slurm task has changed,
+    each name in it that is the image's, after a slash; or only a slash.
     """
     extents: tuple[tuple[int, int, int], ...] = ()
     """Where the snapshot has a file's bytes, holes left out. Each extent is an offset in the file, an offset
@@ -219,7 +220,8 @@ def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Ch
 def _is_valid(entry: ChangeEntry, data_bytes: int) -> bool:
     """Return whether an entry's fields agree with each other, and with the size of the stored contents."""
     is_link = entry.type in (ChangeType.SYMLINK, ChangeType.HARDLINK)
-    if bool(entry.target) != is_link:
+    lists_names = entry.type is ChangeType.FOLDER and entry.target.startswith("/")
+    if bool(entry.target) != is_link and not lists_names:
         return False
     # Only a folder may have a set-id bit: a snapshot must not bring a program that gains privileges.
     highest_mode = 0o7777 if entry.type in FOLDERS else 0o1777

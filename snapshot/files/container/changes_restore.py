@@ -39,6 +39,7 @@ from cw_snapshot.snapshot.files.container.restore_marks import (
     RestoreMarks,
     UnreadableMarkError,
 )
+from cw_snapshot.snapshot.files.container.task_changes import turn_to_write
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, backup_name
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -138,8 +139,11 @@ class RestoredChanges:
             existing = self._existing_changes()
             self._refuse_leftovers(entries, existing)
             changed_paths = self._check_later_changes(entries, existing)
+            turn = ExitStack()
             try:
                 writer = self._begin()
+                if self._root.task_began_ns:
+                    entries = turn.enter_context(turn_to_write(self._root, self._areas, writer, entries))
                 for path in changed_paths:
                     backup = backup_name(path, tag, self._root)
                     writer.rename(path, backup)
@@ -149,6 +153,8 @@ class RestoredChanges:
                 as_its_user(self._root, lambda: writer.write(entries, contents_file.fileno(), existing))
             except OSError as error:
                 raise ContainerUnfitError(evidence=[f"{error.filename}: {error.strerror}"]) from error
+            finally:
+                turn.close()
 
     def as_written(self, record: FileRecord) -> FileRecord:
         """Return the record of a job's file with the inode number that the file got when :meth:`write`

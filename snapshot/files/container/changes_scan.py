@@ -227,7 +227,10 @@ class ChangeScan:
             return _EntryCopy(ChangeEntry(walked.path, ChangeType.DELETED), file_stat)
         if stat.S_ISDIR(file_stat.st_mode):
             kind = ChangeType.OPAQUE if walked.opaque else ChangeType.FOLDER
-            return _EntryCopy(_entry(walked.path, kind, file_stat), file_stat)
+            self._charge(len(walked.of_image))
+            return _EntryCopy(
+                replace(_entry(walked.path, kind, file_stat), target=walked.of_image), file_stat
+            )
         first_link = self.linked.get((file_stat.st_dev, file_stat.st_ino))
         if first_link:
             return _EntryCopy(

@@ -3,6 +3,9 @@
 For an overlay, its upper layer is read only to learn which paths have changed
 (Documentation/filesystems/overlayfs.rst). Their attributes and contents are read through the container's own
 mount, so we need not decode whiteouts (the overlay's markers of deleted names) and metadata-only copies.
+
+The container of a Slurm task has no upper layer that we could read: its root is an unpacked image, or an
+overlay of its user's. There a file counts as changed if its ctime is not older than the task.
 """
 
 from __future__ import annotations
@@ -45,6 +48,8 @@ class WalkedEntry(NamedTuple):
     deleted: bool = False
     opaque: bool = False
     """For a folder: whether it hides what the container's image has at that path."""
+    of_image: str = ""
+    """For a folder that a Slurm task has changed: as `ChangeEntry.target`."""
 
 
 @contextmanager
@@ -81,6 +86,11 @@ def walk(
     """
     with ExitStack() as stack:
         mount_fd = stack.enter_context(open_path(area, root)).fd
+        if root.task_began_ns:
+            # Apptainer's overlay begins empty, and a change copies up all folders above it.
+            has_ancestors = root.is_apptainers and areas.is_overlay
+            yield from _newer_than(root.task_began_ns, mount_fd, area, areas, has_ancestors=has_ancestors)
+            return
         upper_fd = None
         if area == "/" and root.upper is not None:
             upper_fd = os.open(root.upper, os.O_PATH | os.O_DIRECTORY)
@@ -129,6 +139,41 @@ def _list(parent: str, folder_fd: int, listing_fd: int, areas: WritableAreas) ->
                 # A name in the upper layer that the container does not see is a whiteout.
                 with suppress(FileNotFoundError):
                     yield WalkedEntry(path, os.lstat(name, dir_fd=listing_fd), folder_fd, name, deleted=True)
+
+
+def _newer_than(
+    began_ns: int, mount_fd: int, area: str, areas: WritableAreas, *, has_ancestors: bool
+) -> Iterator[WalkedEntry]:
+    """Yield what has changed on a mount since a time, and the folders that lead to it.
+
+    :param has_ancestors: the folders above a changed file have changed too, so the others are not entered.
+    """
+    # Each folder comes with those of its ancestors and itself that may not have been yielded yet.
+    pending: list[tuple[str, list[WalkedEntry]]] = [(area.rstrip("/"), [])]
+    yielded: set[str] = set()
+    while pending:
+        path, above = pending.pop()
+        is_changed = bool(above) and above[-1].stat.st_ctime_ns >= began_ns
+        try:
+            with opened_beneath(mount_fd, path[len(area) :]) as folder_fd:
+                listed = list(_list(path, folder_fd, folder_fd, areas))
+                changed = [walked for walked in listed if walked.stat.st_ctime_ns >= began_ns]
+                if is_changed:
+                    names = sorted(walked.name for walked in listed if walked.stat.st_ctime_ns < began_ns)
+                    above[-1] = above[-1]._replace(of_image="/" + "/".join(names))
+                if is_changed or changed:
+                    yield from (folder for folder in above if folder.path not in yielded)
+                    yielded.update(folder.path for folder in above)
+                yield from (walked for walked in changed if not stat.S_ISDIR(walked.stat.st_mode))
+        except OSError as error:
+            # What the job's user can't list, the job has hardly changed.
+            if error.errno in VANISHED or (error.errno == errno.EACCES and not is_changed):
+                continue
+            raise OSError(error.errno, error.strerror, path or "/") from None
+        entered = changed if has_ancestors else listed
+        pending += (
+            (walked.path, [*above, walked]) for walked in entered if stat.S_ISDIR(walked.stat.st_mode)
+        )
 
 
 def _hides_the_image(upper_fd: int, name: str) -> bool:

@@ -34,7 +34,8 @@ class RestoreMarks:
 
     def __init__(self, root: ContainerRoot, areas: WritableAreas) -> None:
         self._root = root
-        self._folder = _marked_folder(areas)
+        # A Slurm task's container is new at each start, and the restores of other tasks write into it too.
+        self._folder = None if root.task_began_ns else _marked_folder(areas)
 
     def read(self, name: str) -> int:
         """Return a mark's value; 0 if it is not set."""

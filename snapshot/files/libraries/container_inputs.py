@@ -42,6 +42,8 @@ class ContainerInputCopies:
 
     def _folder(self) -> str:
         """Return the container's folder for the copies; "" if it has none that a snapshot would store."""
+        if self._root.task_began_ns:  # a take copies the open files in there
+            return "/tmp"
         writable_areas = areas.of_container(self._root)
         for folder in ("/dev/shm", "/tmp"):
             if writable_areas.is_stored(folder):

@@ -48,6 +48,10 @@ class ContainerRoot:
         self.upper = upper
         self.is_nodes = False
         """Whether it is the node's own root folder, as a Slurm task sees it. The creator sets this."""
+        self.task_began_ns = 0
+        """In the container of a Slurm task: when that task began, as a ctime. The creator sets this."""
+        self.is_apptainers = False
+        """Whether Apptainer has made that container, for this task alone."""
         try:
             self._fd = os.open(procfs.PROC / str(pid) / "root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             weakref.finalize(self, os.close, self._fd)

@@ -1,4 +1,4 @@
-"""What users start by themselves: Apptainer from conda-forge, and rootless podman. For slow tests."""
+"""What users start by themselves: Apptainer from conda-forge, and rootless podman."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ exec "$@"
 """
 
 
-def _apptainer() -> Path:
+def apptainer() -> Path:
     """An environment can't be moved, so the cached folder only marks that it is complete."""
 
     def install(mark: Path) -> None:
@@ -63,7 +63,7 @@ def front(runtime: str, folder: Path, volumes: dict[Path, str]) -> list[str]:
     if name == "bwrap":
         words = [*sandbox([(str(s), d, "rw") for s, d in volumes.items()]), *options]
     elif name == "apptainer":
-        words = [str(_apptainer()), "--silent", "exec", f"--bind={','.join(binds)}", *options, str(root())]
+        words = [str(apptainer()), "--silent", "exec", f"--bind={','.join(binds)}", *options, str(root())]
     else:
         assert shutil.which("newuidmap"), "apt-get install uidmap"
         words = [

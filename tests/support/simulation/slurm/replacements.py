@@ -126,6 +126,8 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.records.slurm.local_tasks:read": _read_memfd,
         "coordinator.records.slurm.local_tasks:leave_mark": _leave_mark,
         # What only inspects real processes and cgroups.
+        "coordinator.standby.slurm.containers:_launched": lambda _: [],
+        "coordinator.standby.slurm.containers:has_own_paths": _returning(False),
         "coordinator.standby.slurm.connections:leaving": _returning([]),
         "coordinator.standby.slurm.obstacles:of_wrapped": _obstacle,
         "coordinator.node.phases.container_limits:ContainerLimits": _returning(no_limits),

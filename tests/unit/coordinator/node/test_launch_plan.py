@@ -60,7 +60,9 @@ def test_a_slurm_task_starts_as_any_other_tree(given, gpu, is_old_kernel, monkey
     ).stdout
     plan = plan_launch(LaunchOptions("cw-slurm-7", 3, gpu, is_unchanged=True), given | of_slurm)
     started_with = dict(line.split("=", 1) for line in printed.splitlines())
-    started_with.pop("CWSNAP_ADDED", None)
+    # Those for Apptainer are set on a machine that has had an agent. `src` begins their later lines.
+    for name in ("CWSNAP_ADDED", "APPTAINERENV_SLURM_CW_SNAPSHOT_OUTER", "APPTAINER_MOUNT", "src"):
+        started_with.pop(name, None)
     assert started_with == apply_plan(plan, {}) | ({OFFERED_JOB: "7.2"} if gpu else {})
 
 

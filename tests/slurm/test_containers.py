@@ -1,0 +1,220 @@
+"""Unchanged jobs in containers: the real Apptainer, and a stand-in for pyxis."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+
+import pytest
+
+from tests.support.lab.slurm_containers import ENROOT_MOUNTS, SiteContainers, add_containers
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+
+INSTALLS = """
+set -e
+echo $SLURM_PROCID >/usr/lib/installed$SLURM_PROCID
+mkdir -p /var/new/empty
+rm -f /opt/of-image
+exec 5>>/usr/log$SLURM_PROCID 6>/tmp/scratch$SLURM_PROCID
+echo before >&5
+python3 count.py $1
+echo after >&5
+echo files: $(cat /usr/lib/installed$SLURM_PROCID /usr/log$SLURM_PROCID; ls /var/new; ls /opt)
+"""
+HANDLER = """
+import signal, sys
+signal.signal(signal.SIGTERM, lambda *_: sys.exit("handled"))
+exec(open("count.py").read())
+"""
+
+
+@pytest.fixture(scope="module")
+def containers(shared_site) -> SiteContainers:
+    return add_containers(shared_site)
+
+
+def pyxis(image) -> str:
+    return f"--container-image={image} --container-mounts=$PWD:$PWD --container-workdir=$PWD"
+
+
+def apptainer(containers, options="", image=None) -> str:
+    return f"{containers.apptainer} --silent exec {options} {image or containers.sif}"
+
+
+def wait_adopted(site, job, name: str) -> None:
+    """Wait until the tree that counts is adopted, and not only a script around it."""
+    site.wait_counting(job, name)
+
+    def is_adopted() -> bool:
+        records = site.site.path("n1", "/var/lib/cw-snapshot").rglob("*.json")
+        with suppress(FileNotFoundError):
+            return any(f'"{name[:-1]}"' in record.read_text() for record in records)
+        return False
+
+    site.wait(f"{name} is adopted", is_adopted, 60)
+
+
+def preempt(site, jobs: dict[str, str], in_the_queue=lambda: None) -> None:
+    """Move jobs from n1 to other nodes, and let them end. Each runs `count.py` with its name."""
+    for name, job in jobs.items():
+        wait_adopted(site, job, f"{name}0")
+        assert site.slurm.facts(job)["NodeList"] == "n1"
+    site.slurm.run("scontrol", "update", "NodeName=n[2-3]", "State=DRAIN", "Reason=later")
+    site.preempt("n1")
+    for job in jobs.values():
+        site.wait(f"job {job} is requeued", lambda job=job: site.slurm.state(job) == "PENDING")
+    in_the_queue()
+    site.slurm.run("scontrol", "update", "NodeName=n[2-3]", "State=RESUME")
+    site.restart(*jobs.values())
+    for name, job in jobs.items():
+        site.wait_counting(job, f"{name}0")
+    for name, job in jobs.items():
+        assert site.finish(job, name) == ("COMPLETED", "0:0")
+
+
+def assert_resumed(site, job, *ranks: str) -> None:
+    for rank in ranks:
+        (numbers,) = site.runs(job, rank)
+        assert numbers == list(range(len(numbers)))
+    assert "cw-" not in site.output(job)
+
+
+def test_jobs_resume_with_their_files_unless_the_image_has_changed(site, containers):
+    (site.home / "installs.sh").write_text(INSTALLS)
+    (site.home / "wrapper.sh").write_text(
+        f"export APPTAINER_BIND=/usr/share:/mnt\n{apptainer(containers)} ls -d /mnt\n"
+        f"{apptainer(containers)} python3 count.py second\necho status $?"
+    )
+    image = shutil.copy(containers.sif, site.home / "own.sif")
+    writable = f"srun {pyxis(containers.sqsh)} --container-writable bash installs.sh pyxis"
+    jobs = {
+        "pyxis": site.submit(writable, "-N1", "-n2"),
+        "second": site.submit("srun bash wrapper.sh"),
+        "changed": site.submit(f"srun {apptainer(containers, image=image)} python3 count.py changed"),
+    }
+
+    def change_image() -> None:
+        with image.open("ab") as file:
+            file.write(b"\0")
+
+    preempt(site, jobs, change_image)
+    assert_resumed(site, jobs["pyxis"], "pyxis0", "pyxis1")
+    for rank in (0, 1):
+        assert f"files: {rank} before after empty\n" in site.output(jobs["pyxis"])
+    assert_resumed(site, jobs["second"], "second0")
+    assert site.output(jobs["second"]).count("/mnt\n") == 2
+    assert site.output(jobs["second"]).endswith("status 0\n")
+    assert len(site.runs(jobs["changed"], "changed0")) == 2
+    assert "another image" in site.output(jobs["changed"])
+    assert str(image) in site.output(jobs["changed"])
+
+
+@pytest.mark.slow
+def test_other_ways_to_start_apptainer_resume(site, containers):
+    (site.home / "installs.sh").write_text(INSTALLS.replace("set -e", "set -e; SLURM_PROCID=0"))
+    (site.home / "handler.py").write_text(HANDLER)
+    image = site.home / "image"
+    site.as_user("cp", "-r", containers.folder, image)
+    contained = apptainer(containers, "--containall --bind $PWD --pwd $PWD --env SLURM_PROCID=0")
+    jobs = {
+        "contained": site.submit(f"srun {contained} python3 count.py contained"),
+        # The script is adopted before it starts its container.
+        "batch": site.submit(f"sleep 12\n{apptainer(containers)} python3 count.py batch | cat"),
+        "handler": site.submit(f"srun {apptainer(containers)} python3 handler.py handler"),
+        "tmpfs": site.submit(
+            f"srun {apptainer(containers, '--writable-tmpfs', image)} bash installs.sh tmpfs"
+        ),
+    }
+    preempt(site, jobs)
+    for name in ("contained", "batch", "tmpfs"):
+        assert_resumed(site, jobs[name], f"{name}0")
+    assert len(site.runs(jobs["handler"], "handler0")) == 1  # it has run on between its save and its signal
+    assert "handled" in site.output(jobs["handler"])
+    assert "files: 0 before after empty\n" in site.output(jobs["tmpfs"])
+
+
+@pytest.mark.slow
+def test_a_changed_image_of_pyxis_is_refused_by_name(site, containers):
+    image = shutil.copy(containers.sqsh, site.home / "own.sqsh")
+    jobs = {
+        "changed": site.submit(f"srun {pyxis(image)} python3 count.py changed"),
+        "script": site.submit(
+            "python3 count.py script", *pyxis(containers.sqsh).replace("$PWD", str(site.home)).split()
+        ),
+    }
+    preempt(site, jobs, lambda: image.write_bytes(image.read_bytes() + b"\0"))
+    assert len(site.runs(jobs["changed"], "changed0")) == 2
+    assert str(image) in site.output(jobs["changed"])
+    assert_resumed(site, jobs["script"], "script0")
+
+
+def test_other_containers_run_as_without_us_and_have_their_reasons(site, containers):
+    mounts = site.site.path("n3", ENROOT_MOUNTS)
+    text = mounts.read_text()
+    inside = f"{apptainer(containers)} python3 count.py run"
+    scripts = [
+        (
+            "container-root",
+            "n1",
+            f"srun {pyxis(containers.sqsh)} --container-remap-root python3 count.py run",
+        ),
+        ("container-mounts", "n3", f"srun {pyxis(containers.sqsh)} python3 count.py run"),
+        ("container", "n1", f"srun python3 -c \"import os; os.system('{inside}')\""),
+        ("container", "n2", f"srun bash -c 'APPTAINER_MOUNT=src=/usr,dst=/mnt {inside}; true'"),
+        ("container", "n3", f"srun {apptainer(containers, '--writable-tmpfs')} python3 count.py run"),
+        ("piped-output", "n2", f"srun bash -c '{inside} | while read line; do echo $line; done'"),
+    ]
+    try:
+        mounts.write_text("")
+        jobs = {site.submit(script, f"--nodelist={node}"): reason for reason, node, script in scripts}
+        for job in jobs:
+            site.wait_counting(job, "run0")
+    finally:
+        mounts.write_text(text)
+    site.wait("the status shows it", lambda: site.reasons() == jobs, 60)
+    for job in jobs:
+        assert site.finish(job, "run") == ("COMPLETED", "0:0")
+        assert all(line.startswith("run0 ") for line in site.output(job).splitlines())
+
+
+@pytest.mark.slow
+def test_containers_behave_as_without_the_plugin(site, containers):
+    run = apptainer(containers)
+    folder = apptainer(containers, image=containers.folder)
+    scripts = [
+        f"srun {run} sh -c 'exit 3'; echo $?; srun {run} missing; echo $?",
+        f"echo input | {run} cat; {run} sh -c 'kill -USR1 $$'; echo $?",
+        f"echo 'echo no first line' >plain; chmod +x plain; {run} ./plain",
+        f"LD_PRELOAD=libm.so.6 APPTAINERENV_A=b {run} sh -c 'echo $LD_PRELOAD $A $PATH; ls /proc/self/fd'",
+        f"APPTAINERENV_A=b {folder} sh -c 'echo $A $PATH'",
+        f"{containers.apptainer} --silent run --cleanenv {containers.sif} -c env | cut -d= -f1 | sort",
+        f"cp /sbin/ldconfig static; {run} ./static --version | head -n 1",
+        f"PATH=$PATH:{containers.apptainer.parent}\n"
+        f"apptainer --silent build --sandbox own {containers.folder}\n"
+        "apptainer --silent exec --writable --no-home --pwd / own mkdir /made; ls -d own/made",
+        f"srun {pyxis(containers.sqsh)} sh -c 'id -u; exit 4'; echo $?",
+    ]
+
+    def outputs(plugins: str) -> list[str]:
+        (site.slurm.folder / "plugstack.conf").write_text(plugins)
+        site.new_home()
+        jobs = [site.submit(f"exec 2>&1; {script}") for script in scripts]
+        assert {site.finish(job) for job in jobs} == {("COMPLETED", "0:0")}
+        return [site.output(job).replace(str(site.home), "~").replace(job, "JOB") for job in jobs]
+
+    def without_nodes(texts: list[str]) -> list[str]:
+        return [text.replace("n2", "n1").replace("n3", "n1") for text in texts]
+
+    ours = site._plugin_line.replace(containers.pyxis_line, "")
+    twins = without_nodes(outputs(containers.pyxis_line))
+    assert without_nodes(outputs(containers.pyxis_line + ours)) == twins
+    # In the wrong order, and without the administrator's step.
+    files = {site.site.path(node, ENROOT_MOUNTS) for node in site.nodes}
+    for file in files:
+        file.rename(file.with_suffix(".off"))
+    try:
+        assert without_nodes(outputs(ours + containers.pyxis_line)) == twins
+    finally:
+        for file in files:
+            file.with_suffix(".off").rename(file)
