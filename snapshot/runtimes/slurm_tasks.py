@@ -91,11 +91,11 @@ def of_pid(pid: int) -> Container | None:
 def start_of(reaper: int) -> TaskStart | None:
     """Return what a reaper says about its start; None for one of release c2abaf65, or any other process."""
     for descriptor in procfs.descriptors(reaper):
-        said = _START.fullmatch(descriptor.target)
-        if said:
+        fields = _START.fullmatch(descriptor.target)
+        if fields:
             began_ns = (procfs.PROC / f"{reaper}/fd/{descriptor.fd}").stat().st_ctime_ns
-            image = "".join(filter(str.isprintable, said["image"] or ""))
-            return TaskStart(began_ns, int(said["container"]), image, said["digest"] or "")
+            image = "".join(filter(str.isprintable, fields["image"] or ""))
+            return TaskStart(began_ns, int(fields["container"]), image, fields["digest"] or "")
     return None
 
 

@@ -22,7 +22,7 @@ def is_before_saved(record: SlurmJobRecord, step: str, survey: StepSurvey, nodes
     would give up its saved work.
     """
     saved = record.awaited_container(step)
-    if saved is None or not survey.tasks:
+    if saved is None or saved.state != "unfinished" or not survey.tasks:
         return False
     inner = survey.tasks[0].get("container")
     if inner is None:

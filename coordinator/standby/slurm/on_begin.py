@@ -139,8 +139,8 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     saved = record.awaited_container(step)
     if saved and not caller.facts.container:
         return f"enter {saved.container}"
-    if saved and is_first:
-        record = _check_container_command(caller, record, saved)
+    if saved and (is_first or saved.state != "unfinished"):
+        record = _check_container(caller, record, saved)
 
     has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
     if seconds_left < 0 and not has_restorer:
@@ -163,11 +163,12 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     return "restoring" if has_restorer else "wait"
 
 
-def _check_container_command(
-    caller: CallingTask, record: SlurmJobRecord, saved: ProtectedStep
-) -> SlurmJobRecord:
-    """Decide that the step starts from the top, if its waiting container has another command than `saved`."""
+def _check_container(caller: CallingTask, record: SlurmJobRecord, saved: ProtectedStep) -> SlurmJobRecord:
+    """Decide that the step starts from the top, if its waiting container is not that of `saved`."""
     step = caller.step.step
+    # An earlier container was adopted in its place, as when a loop skips its finished rounds.
+    if saved.state != "unfinished":
+        return caller.documents.change(record, lambda stored: stored.start_anew(step, ""))
     task = wrapped_task(caller.peer.pid)
     nodes = node_lists.parse(record.nodes)
     if task is None or saved.has_container_command(container_digests(task["folder"], task["command"], nodes)):
