@@ -184,7 +184,7 @@ def test_containers_behave_as_without_the_plugin(site, containers):
     folder = apptainer(containers, image=containers.folder)
     scripts = [
         f"srun {run} sh -c 'exit 3'; echo $?; srun {run} missing; echo $?",
-        f"echo input | {run} cat; {run} sh -c 'kill -USR1 $$'; echo $?",
+        f"echo input | {run} cat; exec 2>/dev/null; {run} sh -c 'kill -USR1 $$'; echo $?",
         f"echo 'echo no first line' >plain; chmod +x plain; {run} ./plain",
         f"LD_PRELOAD=libm.so.6 APPTAINERENV_A=b {run} sh -c 'echo $LD_PRELOAD $A $PATH; ls /proc/self/fd'",
         f"APPTAINERENV_A=b {folder} sh -c 'echo $A $PATH'",

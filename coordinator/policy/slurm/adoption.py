@@ -179,6 +179,7 @@ class StepAdopter:
             return
         faults = {node: self.node_faults[node] for node in survey.nodes if node in self.node_faults}
         reason = _why_unprotected(selected, step, survey) or fault_among(faults)
+        reason = reason or containers.why_unprotected(survey)
         if not reason and containers.is_before_saved(selected.record, step, survey, selected.job.nodes):
             return
         if reason:
@@ -299,7 +300,6 @@ def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> Un
     could_be_protected = reason is None or reason.code == "no-plugin"
     if selected.rule.mode == "observe" and could_be_protected:
         return UnprotectedReason("observed")
-    reason = reason or containers.why_unprotected(survey)
     if reason:
         return reason
 

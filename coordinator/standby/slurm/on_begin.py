@@ -27,7 +27,6 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.slurm.documents import restore_hold
 from cw_snapshot.coordinator.records.slurm.job_record import (
-    ProtectedStep,
     SlurmJobRecord,
     container_digests,
     step_digests,
@@ -139,8 +138,7 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     saved = record.awaited_container(step)
     if saved and not caller.facts.container:
         return f"enter {saved.container}"
-    if saved and (is_first or saved.state != "unfinished"):
-        record = _check_container(caller, record, saved)
+    record = _check_container(caller, record)
 
     has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
     if seconds_left < 0 and not has_restorer:
@@ -163,13 +161,16 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     return "restoring" if has_restorer else "wait"
 
 
-def _check_container(caller: CallingTask, record: SlurmJobRecord, saved: ProtectedStep) -> SlurmJobRecord:
-    """Decide that the step starts from the top, if its waiting container is not that of `saved`."""
+def _check_container(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
+    """Decide that the step starts from the top, if its waiting container is not the saved one."""
     step = caller.step.step
+    saved = record.awaited_container(step)
+    if saved is None:
+        return record
     # An earlier container was adopted in its place, as when a loop skips its finished rounds.
     if saved.state != "unfinished":
         return caller.documents.change(record, lambda stored: stored.start_anew(step, ""))
-    task = wrapped_task(caller.peer.pid)
+    task = wrapped_task(caller.peer.pid) if caller.facts.rank == 0 else None
     nodes = node_lists.parse(record.nodes)
     if task is None or saved.has_container_command(container_digests(task["folder"], task["command"], nodes)):
         return record

@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import container_log, process_key
 from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.standby.slurm import containers, obstacles
 from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of, trees_of_task
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
@@ -108,7 +109,6 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         task["has_handler"] = has_handler(settings, task["rank"], task["pid"], task["starttime"])
         if is_batch:
             task["sessions"] = sessions_of(settings, task["rank"], task["pid"], task["starttime"])
-        outer = task["pid"]
         task = _with_container(task)
         if task["state"] == "waiting" and containers.has_own_paths(task["pid"]):
             task["has_own_paths"] = True
@@ -119,12 +119,16 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         # Check only the first task: those of a node are alike, and each check costs time.
         is_running = task["state"] == "started" and not task["is_saved"]
         if len(tasks) == 1 and is_running:
-            if "container" in task:
-                reason = reason or obstacles.around_container(outer, task["pid"], is_batch=is_batch)
-            is_script = is_batch and "container" not in task
-            reason = reason or obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=is_script)
+            reason = reason or _obstacle_of(task, is_batch=is_batch)
     evidence = reason.evidence[:_LONGEST_EVIDENCE] if reason else ""
     return {"tasks": tasks, "reason": reason.code if reason else "", "evidence": evidence}
+
+
+def _obstacle_of(task: WrappedTask, *, is_batch: bool) -> UnprotectedReason | None:
+    if "container" not in task:
+        return obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=is_batch)
+    outside = obstacles.around_container(task["container"]["outer"], task["pid"], is_batch=is_batch)
+    return outside or obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=False)
 
 
 def _with_container(outer: WrappedTask) -> WrappedTask:

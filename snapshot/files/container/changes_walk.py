@@ -159,21 +159,28 @@ def _newer_than(
                 listed = list(_list(path, folder_fd, folder_fd, areas))
                 changed = [walked for walked in listed if walked.stat.st_ctime_ns >= began_ns]
                 if is_changed:
-                    names = sorted(walked.name for walked in listed if walked.stat.st_ctime_ns < began_ns)
-                    above[-1] = above[-1]._replace(of_image="/" + "/".join(names))
+                    above[-1] = above[-1]._replace(of_image=_names_older_than(began_ns, listed))
                 if is_changed or changed:
                     yield from (folder for folder in above if folder.path not in yielded)
                     yielded.update(folder.path for folder in above)
                 yield from (walked for walked in changed if not stat.S_ISDIR(walked.stat.st_mode))
         except OSError as error:
-            # What the job's user can't list, the job has hardly changed.
-            if error.errno in VANISHED or (error.errno == errno.EACCES and not is_changed):
+            if _may_be_skipped(error, is_changed=is_changed):
                 continue
             raise OSError(error.errno, error.strerror, path or "/") from None
         entered = changed if has_ancestors else listed
         pending += (
             (walked.path, [*above, walked]) for walked in entered if stat.S_ISDIR(walked.stat.st_mode)
         )
+
+
+def _names_older_than(began_ns: int, listed: list[WalkedEntry]) -> str:
+    return "/" + "/".join(sorted(walked.name for walked in listed if walked.stat.st_ctime_ns < began_ns))
+
+
+def _may_be_skipped(error: OSError, *, is_changed: bool) -> bool:
+    """Return whether a folder that can't be listed is gone, or is the image's and closed to the job too."""
+    return error.errno in VANISHED or (error.errno == errno.EACCES and not is_changed)
 
 
 def _hides_the_image(upper_fd: int, name: str) -> bool:
