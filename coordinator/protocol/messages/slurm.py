@@ -6,9 +6,6 @@ from typing import NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic
 
-STARTING = "starting"
-"""The state of a task for which Apptainer makes or removes a container."""
-
 
 class SlurmRulesQuestion(TypedDict):
     text: str

@@ -17,13 +17,14 @@ from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.runtimes.slurm_tasks import start_of
 
 ADOPTED = b"A"
 SAVED = b"S"
 _MEMFD_NAME = "/memfd:cw-task (deleted)"
 _WITHHOLDS_EXIT = "/memfd:cw-task-withholds-exit (deleted)"
 """A wrapper that has this empty memfd asks the question `exit`. Older agents refuse any other first one."""
+_START = re.compile(r"/memfd:cw-task-start ([0-9]{1,9}) ")
+"""Begins the name of another empty memfd, with the number of the wrapper's container."""
 _MOST_BYTES = 64 << 10
 _STATES = {"w": "waiting", "s": "started", "r": "restored", "t": "terminating", "e": "exited"}
 _HEAD = re.compile(
@@ -88,9 +89,9 @@ def read(pid: int) -> WrapperFacts | None:
     """Return a wrapper's facts, given the pid of its process cw-reaper; None for any other process."""
     with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
         facts = parse(os.pread(fd, _MOST_BYTES, 0))
-        withholds_exit = any(descriptor.target == _WITHHOLDS_EXIT for descriptor in procfs.descriptors(pid))
-        start = start_of(pid)
-        container = start.container if start else 0
+        names = [descriptor.target for descriptor in procfs.descriptors(pid)]
+        withholds_exit = _WITHHOLDS_EXIT in names
+        container = next((int(start[1]) for start in map(_START.match, names) if start), 0)
         return facts and replace(facts, withholds_exit=withholds_exit, container=container)
     return None
 

@@ -29,6 +29,8 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import REAPER
 
 INNER_SOCKET = "/.singularity.d/actions/slurm-plugin/slurm.sock"
 """Where an inner wrapper finds the agent (native/slurm/task.h)."""
+STARTING = "starting"
+"""The state of a task for which Apptainer makes or removes a container."""
 _FRONT = "cw-task"
 _MOST_PROCESSES = 64
 _APPTAINER = re.compile(r"apptainer|singularity|starter(-suid)?|appinit")

@@ -43,7 +43,7 @@ from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import RestartFacts, StartAnew, why_start_anew
-from cw_snapshot.coordinator.protocol.messages.slurm import STARTING, WrappedTask
+from cw_snapshot.coordinator.protocol.messages.slurm import WrappedTask
 from cw_snapshot.coordinator.records import requester
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
@@ -57,6 +57,7 @@ from cw_snapshot.coordinator.recovery.resume.job import Interruption, ResumeOrde
 from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
+from cw_snapshot.coordinator.standby.slurm.containers import STARTING
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot.containers.placeholder import Placeholder

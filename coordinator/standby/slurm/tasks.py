@@ -18,7 +18,6 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.protocol.messages.slurm import (
-    STARTING,
     AdoptTasksQuestion,
     SlurmTasksAnswer,
     SlurmTasksQuestion,
@@ -138,7 +137,7 @@ def _with_container(outer: WrappedTask) -> WrappedTask:
     inner = wrapped_task(reaper) if facts else None
     if not (facts and inner):
         is_starting = outer["state"] == "started" and containers.is_starting(outer["pid"])
-        return {**outer, "state": STARTING} if is_starting else outer
+        return {**outer, "state": containers.STARTING} if is_starting else outer
     return {
         **outer,
         "pid": inner["pid"],
