@@ -23,6 +23,8 @@ SAVED = b"S"
 _MEMFD_NAME = "/memfd:cw-task (deleted)"
 _WITHHOLDS_EXIT = "/memfd:cw-task-withholds-exit (deleted)"
 """A wrapper that has this empty memfd asks the question `exit`. Older agents refuse any other first one."""
+_START = re.compile(r"/memfd:cw-task-start ([0-9]{1,9}) ")
+"""Begins the name of another empty memfd, with the number of the wrapper's container."""
 _MOST_BYTES = 64 << 10
 _STATES = {"w": "waiting", "s": "started", "r": "restored", "t": "terminating", "e": "exited"}
 _HEAD = re.compile(
@@ -55,6 +57,12 @@ class WrapperFacts:
     """The value of `--snapshot`."""
     command: list[str]
     withholds_exit: bool = False
+    is_marked: bool = False
+    """Whether it is adopted or saved."""
+    container: int = 0
+    """As in `TaskStart`. With a number, this is an inner wrapper: one in a container that another's command
+    has started.
+    """
 
 
 def parse(data: bytes) -> WrapperFacts | None:
@@ -73,6 +81,7 @@ def parse(data: bytes) -> WrapperFacts | None:
         wait_seconds=int(head["wait_seconds"]),
         choice=head["choice"],
         command=command,
+        is_marked=head["mark"].encode() in (ADOPTED, SAVED),
     )
 
 
@@ -80,8 +89,10 @@ def read(pid: int) -> WrapperFacts | None:
     """Return a wrapper's facts, given the pid of its process cw-reaper; None for any other process."""
     with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
         facts = parse(os.pread(fd, _MOST_BYTES, 0))
-        withholds_exit = any(descriptor.target == _WITHHOLDS_EXIT for descriptor in procfs.descriptors(pid))
-        return facts and replace(facts, withholds_exit=withholds_exit)
+        names = [descriptor.target for descriptor in procfs.descriptors(pid)]
+        withholds_exit = _WITHHOLDS_EXIT in names
+        container = next((int(start[1]) for start in map(_START.match, names) if start), 0)
+        return facts and replace(facts, withholds_exit=withholds_exit, container=container)
     return None
 
 
