@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -39,9 +39,17 @@ def terms_of(job: SqueueJob) -> NoticeTerms | None:
     else:
         words = ("scontrol", "-o", "show", "partition", job.partition)
         output = slurm_client.run(f"describe partition {job.partition}", *words).stdout
-        fields = dict(word.partition("=")[::2] for word in output.split())
+        fields = _fields_of(output)
         grace = fields.get("GraceTime", "")
         mode = fields.get("PreemptMode", "")
+    return _terms(grace, mode, configuration)
+
+
+def _fields_of(line: str) -> dict[str, str]:
+    return dict(word.partition("=")[::2] for word in line.split())
+
+
+def _terms(grace: str, mode: str, configuration: Mapping[str, str]) -> NoticeTerms | None:
     if mode in ("", "cluster"):
         mode = configuration.get("PreemptMode", "")
     requeues = "REQUEUE" in mode.upper()
@@ -60,6 +68,57 @@ def _terms_of_qos(job: SqueueJob) -> tuple[str, str]:
                 grace, _, mode = output.strip().partition("|")
                 return grace, mode
     return "", ""
+
+
+@dataclass(frozen=True, slots=True)
+class PreemptibleGroup:
+    """A partition or QOS whose jobs end when others preempt them."""
+
+    kind: str
+    """`partition` or `QOS`."""
+    name: str
+    terms: NoticeTerms
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
+
+
+def preemptible_groups(configuration: Mapping[str, str]) -> list[PreemptibleGroup]:
+    """Return the partitions, or with `PreemptType=preempt/qos` the QOS, that another can preempt."""
+    preempt_type = configuration.get("PreemptType", "preempt/none")
+    if preempt_type == "preempt/none":
+        return []
+    kind = "QOS" if preempt_type == "preempt/qos" else "partition"
+    rows = _preemptible_qos(configuration) if kind == "QOS" else _preemptible_partitions()
+    terms_by_name = {name: _terms(grace, mode, configuration) for name, grace, mode in rows}
+    return [PreemptibleGroup(kind, name, terms) for name, terms in terms_by_name.items() if terms]
+
+
+def _preemptible_partitions() -> list[tuple[str, str, str]]:
+    """Return the name, GraceTime and PreemptMode of each partition below the highest tier."""
+    output = slurm_client.run(
+        "describe its partitions", "scontrol", "-o", "--all", "show", "partition"
+    ).stdout
+    partitions = [_fields_of(line) for line in output.splitlines() if line.startswith("PartitionName=")]
+    tiers = [int(fields.get("PriorityTier", 0)) for fields in partitions]
+    return [
+        (fields["PartitionName"], fields.get("GraceTime", ""), fields.get("PreemptMode", ""))
+        for fields, tier in zip(partitions, tiers, strict=True)
+        if tier < max(tiers)
+    ]
+
+
+def _preemptible_qos(configuration: Mapping[str, str]) -> list[tuple[str, str, str]]:
+    """Likewise for each QOS that another names in its `Preempt`, or whose jobs preempt each other."""
+    words = ("sacctmgr", "-nP", "show", "qos", "format=Name,GraceTime,PreemptMode,Preempt")
+    lines = slurm_client.run("describe its QOS", *words).stdout.splitlines()
+    rows = [line.split("|") for line in lines if line.count("|") == 3]
+    preempted = {name for *_, names in rows for name in names.split(",")}
+    return [
+        (name, grace, mode)
+        for name, grace, mode, _ in rows
+        if name in preempted or "WITHIN" in f"{mode},{configuration.get('PreemptMode')}".upper()
+    ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 # ruff: noqa: E501 (batch scripts)
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from contextlib import suppress
@@ -98,6 +99,20 @@ def test_unused_pmix_and_an_srun_that_is_only_written_stop_nothing(site):
     assert_resumed(site, script, "plain0")
     # The step that the resumed script has started knows its new node, and the paths of the old one.
     assert re.search(r"(?m)^step on (n[23]) (\S+): \1 \1 tcp://\2:80 runs/n1$", site.output(script))
+
+
+def test_doctor_says_what_slurms_settings_cost(site):
+    def warnings():
+        findings = json.loads(site.type("cw-snapshot doctor --json || true"))["findings"]
+        of_slurm = [finding for finding in findings if finding["code"].startswith("slurm-")]
+        return {finding["code"]: finding["evidence"] for finding in of_slurm if finding["severity"] != "ok"}
+
+    assert list(warnings()) == ["slurm-kill-wait"]
+    site.slurm.run("scontrol", "update", "PartitionName=main", "GraceTime=0", "PreemptMode=CANCEL")
+    try:
+        assert warnings() == {"slurm-grace": "GraceTime=0", "slurm-preempt-mode": "PreemptMode=CANCEL"}
+    finally:
+        site.slurm.run("scontrol", "update", "PartitionName=main", "GraceTime=120", "PreemptMode=REQUEUE")
 
 
 @pytest.mark.slow

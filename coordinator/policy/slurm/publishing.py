@@ -8,6 +8,7 @@ from itertools import product
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME
+from cw_snapshot.coordinator.diagnostics.slurm_settings import job_findings, signal_findings
 from cw_snapshot.coordinator.node.launch_plan import shared_variables
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
@@ -38,20 +39,8 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
         if policy.unchanged_jobs and policy.is_for_slurms_plugin
     ]
 
-    # With either setting, Slurm signals every process of a task. The wrapper cw-task could not hold back a
-    # SIGTERM then, and the job would get each signal twice.
-    obstacle = ""
-    if slurm_conf.get("ProctrackType") != "proctrack/cgroup":
-        obstacle = f"ProctrackType={slurm_conf.get('ProctrackType')}"
-    if slurm_conf.get("SignalChildrenProcesses") == "yes":
-        obstacle = "SignalChildrenProcesses=yes"
-    warnings = []
-    if slurm_conf.get("JobFileAppend", "").lower() not in ("1", "yes"):
-        warnings.append("a resumed job loses its earlier output; set JobFileAppend=1 in slurm.conf")
-    if slurm_conf.get("JobAcctGatherType") == "jobacct_gather/linux":
-        warnings.append(
-            "sacct misses resumed tasks; set JobAcctGatherType=jobacct_gather/cgroup in slurm.conf"
-        )
+    obstacle = "".join(finding.evidence for finding in signal_findings(slurm_conf))
+    warnings = [f"{finding.what}; {finding.fix}" for finding in job_findings(slurm_conf)]
     return FleetDocument(rules, repository if document.store else "", obstacle, warnings if rules else [])
 
 

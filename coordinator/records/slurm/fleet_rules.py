@@ -38,6 +38,9 @@ class FleetRule:
     save: SaveOptions | None = None
     """None if a runner of release c2abaf65 has published the rule. It saves the jobs itself."""
 
+    def covers_partition(self, partition: str) -> bool:
+        return _matches_any(partition, self.partitions)
+
 
 @dataclass(frozen=True, slots=True)
 class FleetDocument:

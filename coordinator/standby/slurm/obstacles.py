@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.slurm.fleet_rules import SOCKET
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
-from cw_snapshot.legacy.slurm_scripts import would_fail_at_step
 from cw_snapshot.coordinator.standby.slurm import containers
+from cw_snapshot.legacy.slurm_scripts import would_fail_at_step
 from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.kernel.access.credentials import call_as, of_account
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.access.trusted_paths import resolve, stat_path
 from cw_snapshot.snapshot.runtimes import sandboxes
-from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client
+from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client, uid_of
 
 _STATE_VARIABLE = "SLURM_CW_SNAPSHOT"
 _LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")

@@ -82,6 +82,9 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     other nodes. It also checks that all nodes reach the same repository, and that enough witnesses renew
     each job's lease. It recommends a size for the nodes' caches.
 
+    Under Slurm, it says which of Slurm's settings cost unchanged jobs which protection, and what each fix
+    changes for other jobs.
+
     On a node with GPUs, it reports those, the driver, the RDMA devices and the stored verdict of `gpu-check`.
 
     Without root, doctor runs the checks that need no root, and says whether an agent serves ordinary users.
@@ -97,6 +100,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         check_job_leases,
         check_repository,
     )
+    from cw_snapshot.coordinator.diagnostics.slurm_settings import slurm_findings
     from cw_snapshot.coordinator.diagnostics.store_contract import check_store_contract
     from cw_snapshot.coordinator.node.gpu import doctor as gpu_doctor
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
@@ -109,6 +113,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     else:
         findings += [check_repository(context.settings), *check_cluster(context.settings)]
         findings += cache_findings(context.settings)
+        findings += slurm_findings(context.settings)
         findings += outgrown_findings(context.settings)
         findings += check_store_contract(context.settings)
         findings += check_job_leases(context.settings, fix=fix)

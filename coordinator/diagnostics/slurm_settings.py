@@ -1,0 +1,195 @@
+"""Says which of Slurm's settings cost unchanged jobs which protection.
+
+Each fix also says what it changes for other jobs. An administrator who follows it must not learn that from
+the users.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, needed_grace
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
+from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
+from cw_snapshot.coordinator.schedulers.slurm_preemption import PreemptibleGroup
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+_LEAST_GRACE = needed_grace(SaveCost(), has_handler=False)
+_FIRST_TO_AWAIT_GRACE = (24, 5)
+"""Earlier releases take a job that exits in its grace time for one that has ended by itself. They also delete
+a private /tmp at the notice.
+"""
+_PRIVATE_TMP_PLUGINS = ("JobContainerType", "NamespaceType")
+"""The setting has the second name from Slurm 25.11 on."""
+_EARLY_EXIT = "a job that we don't protect and that exits at its SIGTERM ends as FAILED, and is not requeued"
+
+
+def slurm_findings(settings: Settings) -> list[Finding]:
+    """Return `doctor`'s findings; none unless this cluster protects unchanged jobs, or may be about to."""
+    if not (settings.cluster and settings.ask_slurm and slurm_queue.is_configured()):
+        return []
+    is_in_use = False
+    fleet = None
+    with dropping(CwError, OSError):  # other checks report the cluster file and its store
+        store = open_store(settings)
+        fleet = SlurmDocuments(store).fleet()
+        # A runner that has just started has published no rules yet.
+        is_in_use = bool(fleet.rules) if fleet else store.shared
+    if not is_in_use:
+        return []
+
+    findings: list[Finding] = []
+    try:
+        configuration = slurm_queue.configuration()
+        findings += signal_findings(configuration) + job_findings(configuration)
+        groups = slurm_preemption.preemptible_groups(configuration)
+        findings += preemption_findings(configuration, [group for group in groups if _selects(fleet, group)])
+    except SlurmRefusedError as error:
+        what = f"Slurm's settings are not all checked. {error.message}"
+        findings.append(
+            Finding("slurm-unchecked", Severity.WARNING, what, "; ".join(error.evidence), error.fix)
+        )
+    return findings or [Finding("slurm-settings", Severity.OK, "Slurm's settings cost no protection")]
+
+
+def _selects(fleet: FleetDocument | None, group: PreemptibleGroup) -> bool:
+    """Return whether a policy may protect jobs of a partition or QOS."""
+    if fleet is None or group.kind != "partition":
+        return True
+    return any(rule.mode != "ignore" and rule.covers_partition(group.name) for rule in fleet.rules)
+
+
+def signal_findings(configuration: Mapping[str, str]) -> list[Finding]:
+    """Return the settings with which Slurm signals every process of a task. The evidence is the setting.
+
+    cw-task could not hold back a SIGTERM then, and the job would get each signal twice.
+    """
+    what = "no unchanged job is protected, because Slurm signals all of a job's processes"
+    if configuration.get("SignalChildrenProcesses") == "yes":
+        fix = "remove that from cgroup.conf. Signals then reach only the first process of every job's tasks"
+        return [Finding("slurm-signals", Severity.WARNING, what, "SignalChildrenProcesses=yes", fix)]
+    tracker = configuration.get("ProctrackType")
+    if tracker != "proctrack/cgroup":
+        fix = (
+            "set ProctrackType=proctrack/cgroup in slurm.conf while no job runs. Signals then reach only the "
+            "first process of every job's tasks"
+        )
+        return [Finding("slurm-signals", Severity.WARNING, what, f"ProctrackType={tracker}", fix)]
+    return []
+
+
+def job_findings(configuration: Mapping[str, str]) -> list[Finding]:
+    """Return the settings that cost every resumed job something."""
+    findings = []
+    if configuration.get("JobFileAppend", "").lower() not in ("1", "yes"):
+        what = "a resumed job loses its earlier output"
+        fix = (
+            "set JobFileAppend=1 in slurm.conf. Every job then appends to an existing output file, unless it "
+            "has --open-mode=truncate"
+        )
+        findings.append(Finding("slurm-output", Severity.WARNING, what, "JobFileAppend=0", fix))
+    if configuration.get("JobRequeue", "").lower() in ("0", "no"):
+        what = "only jobs that are submitted with --requeue are protected"
+        fix = (
+            "set JobRequeue=1 in slurm.conf. Jobs that we don't protect then also run again from the "
+            "beginning after a node's failure or a preemption, unless they have --no-requeue"
+        )
+        findings.append(Finding("slurm-requeue", Severity.WARNING, what, "JobRequeue=0", fix))
+    if configuration.get("JobAcctGatherType") == "jobacct_gather/linux":
+        evidence = "JobAcctGatherType=jobacct_gather/linux"
+        fix = (
+            "set JobAcctGatherType=jobacct_gather/cgroup in slurm.conf while no job runs. Every job's MaxRSS "
+            "then includes its page cache"
+        )
+        findings.append(
+            Finding("slurm-accounting", Severity.WARNING, "sacct misses resumed tasks", evidence, fix)
+        )
+    return findings
+
+
+def preemption_findings(
+    configuration: Mapping[str, str], groups: Sequence[PreemptibleGroup]
+) -> list[Finding]:
+    """Return what a preemption costs the jobs of these partitions or QOS."""
+    fails_early_exits = _is_old(configuration)
+    findings = []
+    for group in groups:
+        findings.append(_grace_finding(group, fails_early_exits=fails_early_exits))
+        if not group.terms.restarts:
+            findings.append(_cancel_finding(group))
+        elif group.terms.grace_seconds and fails_early_exits:
+            evidence = f"Slurm {configuration['SLURM_VERSION']}, GraceTime={group.terms.grace_seconds}"
+            fix = "upgrade Slurm to 24.05 or later. GraceTime=0 would also requeue such jobs, but save none"
+            what = f"at a preemption in {group}, {_EARLY_EXIT}"
+            findings.append(Finding("slurm-early-exit", Severity.WARNING, what, evidence, fix))
+    return findings + _private_tmp_findings(configuration, groups)
+
+
+def _is_old(configuration: Mapping[str, str]) -> bool:
+    release = tuple(map(int, re.findall(r"\d+", configuration.get("SLURM_VERSION", ""))[:2]))
+    return bool(release) and release < _FIRST_TO_AWAIT_GRACE
+
+
+def _grace_finding(group: PreemptibleGroup, *, fails_early_exits: bool) -> Finding:
+    grace = group.terms.grace_seconds
+    if grace > _LEAST_GRACE:
+        what = (
+            f"GraceTime={grace} of {group} allows a save of {grace - _LEAST_GRACE:.0f} s, or of "
+            f"{max(0, grace / 2 - _LEAST_GRACE):.0f} s if the job catches SIGTERM"
+        )
+        return Finding("slurm-grace", Severity.OK, what)
+    fate = "lose the work since their last snapshot" if group.terms.restarts else "end for good"
+    fix = (
+        f"give {group} the GraceTime that `cw-snapshot cluster status` names for its jobs, such as 120. "
+        "A job that preempts then waits up to that long"
+    )
+    if fails_early_exits and group.terms.restarts and not grace:
+        fix += f". And before Slurm 24.05, {_EARLY_EXIT}"
+    what = f"preempted jobs of {group} are not saved, and {fate}"
+    return Finding("slurm-grace", Severity.WARNING, what, f"GraceTime={grace}", fix)
+
+
+def _cancel_finding(group: PreemptibleGroup) -> Finding:
+    what = f"a preempted job of {group} that misses its save does not resume from its last snapshot"
+    fix = (
+        f"give {group} PreemptMode=REQUEUE. Preempted jobs that we don't protect then also run again from "
+        "the beginning, unless they have --no-requeue"
+    )
+    return Finding("slurm-preempt-mode", Severity.WARNING, what, "PreemptMode=CANCEL", fix)
+
+
+def _private_tmp_findings(
+    configuration: Mapping[str, str], groups: Sequence[PreemptibleGroup]
+) -> list[Finding]:
+    """Slurm deletes a job's private /tmp KillWait seconds after the notice, whatever GraceTime is."""
+    plugins = [
+        f"{name}={configuration[name]}"
+        for name in _PRIVATE_TMP_PLUGINS
+        if not configuration.get(name, "none").endswith("none")
+    ]
+    kill_wait = slurm_preemption.parse_seconds(configuration.get("KillWait", ""))
+    grace = max((group.terms.grace_seconds for group in groups), default=0)
+    if plugins and grace and _is_old(configuration):
+        what = (
+            "Slurm deletes a preempted job's private /tmp at the notice, so it is saved without those files"
+        )
+        evidence = f"{plugins[0]}, Slurm {configuration['SLURM_VERSION']}"
+        return [
+            Finding("slurm-kill-wait", Severity.WARNING, what, evidence, "upgrade Slurm to 24.05 or later")
+        ]
+    if not plugins or kill_wait >= grace:
+        return []
+    what = f"Slurm deletes a preempted job's private /tmp after {kill_wait} s, which may be during its save"
+    fix = (
+        f"set KillWait={grace} in slurm.conf. Any job that ignores SIGTERM then keeps its nodes that long "
+        "after scancel or its time limit"
+    )
+    evidence = f"{plugins[0]}, KillWait={kill_wait}, GraceTime={grace}"
+    return [Finding("slurm-kill-wait", Severity.WARNING, what, evidence, fix)]

@@ -1,0 +1,107 @@
+"""What `doctor` says about Slurm's settings. tests/slurm/test_sites.py asks a real Slurm."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from cw_snapshot.coordinator.diagnostics.slurm_settings import (
+    job_findings,
+    preemption_findings,
+    signal_findings,
+)
+from cw_snapshot.coordinator.schedulers import slurm_client
+from cw_snapshot.coordinator.schedulers.slurm_preemption import preemptible_groups
+from cw_snapshot.snapshot.findings import Severity
+
+GOOD = {
+    "SLURM_VERSION": "24.11.5",
+    "ProctrackType": "proctrack/cgroup",
+    "PreemptType": "preempt/partition_prio",
+    "PreemptMode": "REQUEUE",
+    "JobFileAppend": "1",
+    "JobRequeue": "1",
+    "JobContainerType": "job_container/none",
+    "KillWait": "30",
+}
+PARTITIONS = """\
+PartitionName=main GraceTime={grace} PriorityTier=1 PreemptMode={mode}
+PartitionName=interactive GraceTime=0 PriorityTier=1 PreemptMode=OFF
+PartitionName=paused GraceTime=0 PriorityTier=1 PreemptMode=GANG,SUSPEND
+PartitionName=urgent GraceTime=0 PriorityTier=10 PreemptMode=REQUEUE
+"""
+QOS = """\
+normal|00:00:00|cluster|
+low|00:02:00|cancel|
+scavenger|00:00:00|cluster|
+high|00:00:00|cluster|low,scavenger
+"""
+
+
+@pytest.fixture
+def findings(monkeypatch):
+    def of(grace=120, mode="REQUEUE", **settings):
+        outputs = {"scontrol": PARTITIONS.format(grace=grace, mode=mode), "sacctmgr": QOS}
+        monkeypatch.setattr(slurm_client, "run", lambda _, name, *__: SimpleNamespace(stdout=outputs[name]))
+        configuration = GOOD | settings
+        of_groups = preemption_findings(configuration, preemptible_groups(configuration))
+        return signal_findings(configuration) + job_findings(configuration) + of_groups
+
+    return of
+
+
+def warnings_in(findings):
+    return [finding for finding in findings if finding.severity is not Severity.OK]
+
+
+def test_a_well_configured_site_learns_how_long_a_save_may_take(findings):
+    (only,) = findings()
+    assert only.severity is Severity.OK
+    assert "partition main allows a save of 110 s, or of 50 s" in only.what
+
+
+def test_a_site_without_preemption_needs_no_grace_time(findings):
+    assert findings(grace=0, PreemptType="preempt/none") == []
+
+
+@pytest.mark.parametrize(
+    ("settings", "code", "evidence", "effect_on_others"),
+    [
+        ({"grace": 0}, "slurm-grace", "GraceTime=0", "A job that preempts then waits"),
+        ({"grace": 10}, "slurm-grace", "GraceTime=10", "A job that preempts then waits"),
+        ({"grace": 0, "SLURM_VERSION": "22.05.8"}, "slurm-grace", "GraceTime=0", "ends as FAILED"),
+        ({"SLURM_VERSION": "23.11.1"}, "slurm-early-exit", "Slurm 23.11.1", "also requeue such jobs"),
+        ({"mode": "CANCEL"}, "slurm-preempt-mode", "CANCEL", "run again from the beginning"),
+        ({"JobContainerType": "job_container/tmpfs"}, "slurm-kill-wait", "KillWait=30", "keeps its nodes"),
+        ({"NamespaceType": "namespace/tmpfs"}, "slurm-kill-wait", "GraceTime=120", "keeps its nodes"),
+        ({"JobFileAppend": "0"}, "slurm-output", "JobFileAppend=0", "Every job then appends"),
+        ({"JobRequeue": "0"}, "slurm-requeue", "JobRequeue=0", "run again from the beginning"),
+        ({"ProctrackType": "proctrack/pgid"}, "slurm-signals", "proctrack/pgid", "every job's tasks"),
+        ({"SignalChildrenProcesses": "yes"}, "slurm-signals", "SignalChildren", "every job's tasks"),
+        ({"JobAcctGatherType": "jobacct_gather/linux"}, "slurm-accounting", "linux", "Every job's MaxRSS"),
+    ],
+)
+def test_each_costly_setting_is_named_with_what_its_fix_does_to_other_jobs(
+    findings, settings, code, evidence, effect_on_others
+):
+    (warning,) = warnings_in(findings(**settings))
+    assert warning.code == code
+    assert evidence in warning.evidence
+    assert effect_on_others in warning.fix
+
+
+def test_a_private_tmp_that_outlasts_the_grace_time_costs_nothing(findings):
+    assert not warnings_in(findings(JobContainerType="job_container/tmpfs", KillWait="120"))
+
+
+def test_with_preemption_by_qos_only_those_that_others_preempt_count(findings):
+    cancelled, unsaved = warnings_in(findings(grace=0, PreemptType="preempt/qos"))
+    assert (cancelled.code, unsaved.code) == ("slurm-preempt-mode", "slurm-grace")
+    assert "QOS low" in cancelled.what
+    assert "QOS scavenger" in unsaved.what
+
+
+def test_an_old_slurm_deletes_a_private_tmp_whatever_kill_wait_is(findings):
+    found = findings(JobContainerType="job_container/tmpfs", KillWait="120", SLURM_VERSION="22.05.8")
+    assert "private /tmp at the notice" in found[-1].what
