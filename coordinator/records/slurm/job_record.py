@@ -114,6 +114,8 @@ class ProtectedStep:
     """The attempt in which it was abandoned for a start from the top; 0 if it was not."""
     anew_cause: str = ""
     """The `OutcomeCause` of that start."""
+    dates: str = ""
+    """A digest of its variables that hold a date."""
     container: int = 0
     """If its trees are the commands of Apptainer's containers: which container of each task, from 1. After a
     requeue its tasks start from the top, and that container waits for the restore.

@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.records.store_check import last_check
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm import containers
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
+from cw_snapshot.coordinator.standby.slurm.dated_names import dated_name_used_later, script_of
 from cw_snapshot.coordinator.standby.slurm.handlers import trees_of_task
 from cw_snapshot.coordinator.standby.slurm.tasks import wrapped_task
 from cw_snapshot.errors import CwError
@@ -135,6 +136,7 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
             record, lambda stored: stored.match(step, task["size"], digests, task["variables"])
         )
 
+    record = _check_dates(caller, record)
     saved = record.awaited_container(step)
     if saved and not caller.facts.container:
         return f"enter {saved.container}"
@@ -159,6 +161,27 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
         _restoring.add(caller.daemon)
         runtime.start_thread(_run_restorer, caller, seconds_left, name="restorer")
     return "restoring" if has_restorer else "wait"
+
+
+def _check_dates(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
+    """Decide that the step starts from the top, if its script would not find what it writes when resumed."""
+    step = caller.step.step
+    # A resumed script keeps its own variables. And rank 0 decides, before it starts the restorer.
+    if step == BATCH or caller.facts.rank or caller.daemon in _restoring:
+        return record
+    start = record.starts.get(step)
+    task = wrapped_task(caller.peer.pid) if start and start.outcome == "waiting" else None
+    if not (start and task):
+        return record
+    has_old_variables = any(
+        saved.dates != task.get("dates", "") for saved in record.steps if saved.id == start.id
+    )
+    has_old_date = start.has_old_time or has_old_variables
+    name = dated_name_used_later(script_of(record.number)) if has_old_date else ""
+    if not name:
+        return record
+    why = f"the script uses ${name} after step {step}, and that has another date than before the requeue"
+    return caller.documents.change(record, lambda stored: stored.start_anew(step, why, OutcomeCause.CHANGED))
 
 
 def _check_container(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:

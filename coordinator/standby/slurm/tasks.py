@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.records.jobs.standbys import container_log, process
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.standby.slurm import containers, obstacles
+from cw_snapshot.coordinator.standby.slurm.dated_names import digest_of_dates
 from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of, trees_of_task
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import orphans, procfs
@@ -195,6 +196,7 @@ def wrapped_task(pid: int) -> WrappedTask | None:
         "command": [] if facts.rank else facts.command,
         "folder": os.fsencode(working_folder(pid)).decode(errors="replace"),
         "variables": "" if facts.rank else digest_of_variables(environment_of(pid)),
+        "dates": "" if facts.rank else digest_of_dates(environment_of(pid)),
         "withholds_exit": facts.withholds_exit,
     }
 
