@@ -6,7 +6,6 @@ the users.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -22,10 +21,6 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 _LEAST_GRACE = needed_grace(SaveCost(), has_handler=False)
-_FIRST_TO_AWAIT_GRACE = (24, 5)
-"""Earlier releases take a job that exits in its grace time for one that has ended by itself. They also delete
-a private /tmp at the notice.
-"""
 _PRIVATE_TMP_PLUGINS = ("JobContainerType", "NamespaceType")
 """The setting has the second name from Slurm 25.11 on."""
 _EARLY_EXIT = "a job that we don't protect and that exits at its SIGTERM ends as FAILED, and is not requeued"
@@ -118,23 +113,18 @@ def preemption_findings(
     configuration: Mapping[str, str], groups: Sequence[PreemptibleGroup]
 ) -> list[Finding]:
     """Return what a preemption costs the jobs of these partitions or QOS."""
-    fails_early_exits = _is_old(configuration)
+    fails_early_exits = not slurm_preemption.preempts_early_exits(configuration)
     findings = []
     for group in groups:
         findings.append(_grace_finding(group, fails_early_exits=fails_early_exits))
         if not group.terms.restarts:
             findings.append(_cancel_finding(group))
         elif group.terms.grace_seconds and fails_early_exits:
-            evidence = f"Slurm {configuration['SLURM_VERSION']}, GraceTime={group.terms.grace_seconds}"
+            evidence = f"Slurm {configuration.get('SLURM_VERSION')}, GraceTime={group.terms.grace_seconds}"
             fix = "upgrade Slurm to 24.05 or later. GraceTime=0 would also requeue such jobs, but save none"
             what = f"at a preemption in {group}, {_EARLY_EXIT}"
             findings.append(Finding("slurm-early-exit", Severity.WARNING, what, evidence, fix))
     return findings + _private_tmp_findings(configuration, groups)
-
-
-def _is_old(configuration: Mapping[str, str]) -> bool:
-    release = tuple(map(int, re.findall(r"\d+", configuration.get("SLURM_VERSION", ""))[:2]))
-    return bool(release) and release < _FIRST_TO_AWAIT_GRACE
 
 
 def _grace_finding(group: PreemptibleGroup, *, fails_early_exits: bool) -> Finding:
@@ -176,11 +166,12 @@ def _private_tmp_findings(
     ]
     kill_wait = slurm_preemption.parse_seconds(configuration.get("KillWait", ""))
     grace = max((group.terms.grace_seconds for group in groups), default=0)
-    if plugins and grace and _is_old(configuration):
+    # Both changes came with Slurm 24.05.
+    if plugins and grace and not slurm_preemption.preempts_early_exits(configuration):
         what = (
             "Slurm deletes a preempted job's private /tmp at the notice, so it is saved without those files"
         )
-        evidence = f"{plugins[0]}, Slurm {configuration['SLURM_VERSION']}"
+        evidence = f"{plugins[0]}, Slurm {configuration.get('SLURM_VERSION')}"
         return [
             Finding("slurm-kill-wait", Severity.WARNING, what, evidence, "upgrade Slurm to 24.05 or later")
         ]

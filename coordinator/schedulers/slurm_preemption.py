@@ -13,8 +13,6 @@ from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 _SPOOLED_SCRIPT = "slurm_script"
 """The name of a job without --job-name that `sbatch $0` has submitted."""
-_PREEMPTS_EARLY_EXITS = (24, 5)
-"""From this release on, a job that exits within its grace time counts as preempted."""
 _WORKING_STATES = {"ALLOCATED", "MIXED", "IDLE", "COMPLETING", "PLANNED", "RESERVED"}
 
 
@@ -54,9 +52,13 @@ def _terms(grace: str, mode: str, configuration: Mapping[str, str]) -> NoticeTer
         mode = configuration.get("PreemptMode", "")
     requeues = "REQUEUE" in mode.upper()
     ends_job = requeues or "CANCEL" in mode.upper()
-    version = tuple(map(int, re.findall(r"\d+", configuration.get("SLURM_VERSION", ""))[:2]))
-    at_exit = requeues and version >= _PREEMPTS_EARLY_EXITS
+    at_exit = requeues and preempts_early_exits(configuration)
     return NoticeTerms(parse_seconds(grace), requeues, restarts_at_exit=at_exit) if ends_job else None
+
+
+def preempts_early_exits(configuration: Mapping[str, str]) -> bool:
+    """Return whether a job that exits within its grace time counts as preempted, as from Slurm 24.05 on."""
+    return tuple(map(int, re.findall(r"\d+", configuration.get("SLURM_VERSION", ""))[:2])) >= (24, 5)
 
 
 def _terms_of_qos(job: SqueueJob) -> tuple[str, str]:

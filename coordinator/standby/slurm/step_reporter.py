@@ -24,7 +24,8 @@ def report_steps(node: str, settings: Settings) -> None:
     while True:
         with dropping(CwError, OSError):
             # The others are `batch`, `extern` and `interactive`.
-            steps = sorted({(job, step) for job, step in tasks.local_steps() if step[:1].isdecimal()})
+            local_steps = tasks.steps_by_daemon().values()
+            steps = sorted({(job, step) for job, step in local_steps if step[:1].isdecimal()})
             if steps != reported or runtime.monotonic() - checked_at > _CHECK_SECONDS:
                 reported = None  # a write that gets no answer may have happened
                 write_report(open_store(settings), node, steps, runtime.time())

@@ -68,10 +68,6 @@ def find(_node: str, settings: Settings, question: SlurmTasksQuestion) -> SlurmT
     return {"steps": {name: step for name, step in steps.items() if step}}
 
 
-def local_steps() -> list[SlurmStepId]:
-    return [step for _, step in _local_daemons()]
-
-
 def asked_daemons(question: SlurmTasksQuestion) -> list[tuple[int, SlurmStepId, int]]:
     """Return the pid of the slurmstepd, the step and its owner's uid, for each asked step on this node."""
     uids = question["steps"]
