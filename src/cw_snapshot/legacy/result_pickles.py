@@ -33,11 +33,18 @@ from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 _NEVER_SENT = {"redone_seconds"}
 """Fields of reports that no client reads. They need no further pickle."""
-_NOT_IN_PORTABLE = {"TakeReport": {"retries"}, "RestoreReport": {"start_findings", "later_entries"}}
+_NEWEST_OF_TAKE = {"caches_keep_saves", "awaits_upload", "gpu_kinds"}
+"""Added after c2abaf65. Its client fails on them in the third pickle, and finds all that it knows in the
+second.
+"""
+_NOT_IN_PORTABLE = {
+    "TakeReport": {"retries", *_NEWEST_OF_TAKE},
+    "RestoreReport": {"start_findings", "later_entries"},
+}
 """For each result class, by name: the fields that the first pickle leaves out. The classes have slots, so a
 client fails on a field that its release lacks.
 """
-_NOT_IN_SECOND = {"RestoreReport": {"later_entries"}}
+_NOT_IN_SECOND = {"TakeReport": _NEWEST_OF_TAKE, "RestoreReport": {"later_entries"}}
 """The same for the second pickle."""
 _MOVED = {
     "TreeReport": ("coordinator.node.operations.take_report", "TreeTakeReport"),

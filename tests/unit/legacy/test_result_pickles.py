@@ -40,7 +40,7 @@ def fields_in(report: Any) -> set[str]:
     ("sent", "at_97428dd", "added_until_a357bd17"),
     [
         (
-            TakeReport("job", retries=[{}], local=TreeTakeReport("job")),
+            TakeReport("job", retries=[{}], gpu_kinds=["kind"], local=TreeTakeReport("job")),
             "job snapshot nodes pause_seconds paused_at node_times node_facts phase_ends phase_durations "
             "durable_seconds recoverable_seconds stopped_job notes local",
             "retries",
