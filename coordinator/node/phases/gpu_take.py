@@ -98,7 +98,7 @@ class GpuTakeParticipant(TakeParticipant):
         self.pause_limit = deadlines.GPU.total_seconds()
 
     def _hold(self) -> None:
-        self._held_pids = self._with_gpus.cuda_pids
+        self._held_pids = self._with_gpus.cuda_pids if self._harm_watch else ()
         self._with_gpus.hold()
         self._held_pids = ()
 

@@ -127,7 +127,7 @@ class KubernetesFleet:
                 cost=stats.save_cost(),
                 refusal=stats.refusal,
                 gpu_costs=stats.gpu_costs,
-                gpu_kinds=stats.gpu_kinds,
+                gpu_kinds=None if stats.gpu_kinds is None else tuple(stats.gpu_kinds),
             )
             takes_with_runs.append((takes, job.labels.get(RUN_LABEL, "")))
         self._takes = takes_with_runs

@@ -268,7 +268,7 @@ class PodJobTakes:
     refusal: str = ""
     """Why a restore would refuse its newest snapshot."""
     gpu_costs: str = ""
-    gpu_kinds: list[str] | None = None
+    gpu_kinds: tuple[str, ...] | None = None
     version: Literal[1] = 1
 
     def save_cost(self) -> SaveCost | None:
