@@ -63,6 +63,8 @@ class HollowTake:
 
     log = None
     gpu_bytes = RANKS * _GPU_BYTES
+    used_gpus = ()
+    """No driver can harm a hollow job, so none is watched."""
     large_file_bytes = 0
     extra_memory_bytes = 0
     plugin_stats = None
