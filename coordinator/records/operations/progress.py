@@ -60,9 +60,11 @@ class ProgressFile:
         self._schedule_write()
 
     def _schedule_write(self) -> None:
-        if self._thread is None and not self._closed.is_set():
-            with dropping(RuntimeError):  # the process can't start another thread
-                self._thread = runtime.start_thread(self._run, name="progress")
+        # Two callers must not start a thread each: `close` wakes only one, and may then wait for the other.
+        with self._lock:
+            if self._thread is None and not self._closed.is_set():
+                with dropping(RuntimeError):  # the process can't start another thread
+                    self._thread = runtime.start_thread(self._run, name="progress")
         self._changed.set()
 
     def _run(self) -> None:

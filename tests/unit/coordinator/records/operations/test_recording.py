@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
@@ -143,6 +144,23 @@ def test_it_is_not_written_all_the_time(tmp_path: Path) -> None:
     file.close(remove=True)
     assert 2 <= len(written) <= 2 + (time.monotonic() - begun) / 0.2
     assert all(later - earlier > 0.15 for earlier, later in pairwise(written[1:]))
+
+
+def test_concurrent_reports_start_one_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With two writers, the take would never end: `close` wakes only one."""
+    start_thread, started = progress_file.runtime.start_thread, []
+
+    def start_slowly(*args: Any, **options: Any) -> Any:
+        started.append(options["name"])
+        time.sleep(0.2)
+        return start_thread(*args, **options)
+
+    monkeypatch.setattr(progress_file.runtime, "start_thread", start_slowly)
+    file = ProgressFile(tmp_path / "progress.json", timedelta(seconds=1))
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda node: file.done(node, 1, 2), ["n1", "n2"]))
+    assert started == ["progress"]
+    file.close(remove=True)
 
 
 def test_old_records_are_deleted_but_none_of_an_operation_that_runs(tmp_path: Path) -> None:
