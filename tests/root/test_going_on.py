@@ -53,7 +53,10 @@ import ctypes, mmap, time
 area = mmap.mmap(-1, 66 << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 start = ctypes.addressof(ctypes.c_char.from_buffer(area))
 area[::4096] = bytes([1]) * (len(area) // 4096)
-area.madvise(25, -start % (2 << 20), 64 << 20)  # MADV_COLLAPSE, which khugepaged does not repeat
+while True:
+    try: area.madvise(25, -start % (2 << 20), 64 << 20)  # MADV_COLLAPSE, which khugepaged does not repeat
+    except BlockingIOError: time.sleep(0.02)  # the kernel is using one of the pages
+    else: break
 while True:
     area[::1 << 20] = bytes(66)
     print("written")
