@@ -169,7 +169,7 @@ def take_limits(
     shadow = 2 * LATE_NODE + _SECOND * size.private_bytes / _GIB + _CONNECTION * size.connections
     return TakeLimits(
         open=OPEN,
-        stop=stop_limit(max_pause),
+        stop=stop_limit(max(skeleton, max_pause) if stop else max_pause),
         skeleton=max(skeleton, max_pause) if stop else max_pause,
         shadow=max(shadow, max_pause) if stop else max_pause,
         hold=shadow if stop else min(shadow, max_pause),

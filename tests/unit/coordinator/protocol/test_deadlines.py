@@ -19,6 +19,11 @@ def test_the_dump_may_use_the_whole_pause(stop: bool) -> None:
     assert deadlines.take_limits(DeadlineInputs(1, 0), pause, stop=stop).skeleton == 900 * SECOND
 
 
+def test_a_job_that_ends_anyway_has_time_to_stop_however_short_its_pause() -> None:
+    limits = deadlines.take_limits(DeadlineInputs(1, 0), SECOND / 1000, stop=True)
+    assert min(limits.stop, limits.skeleton, limits.shadow) >= SECOND
+
+
 def test_the_default_pause_has_room_for_the_barrier() -> None:
     """It was measured at 0.85 ms a node."""
     assert deadlines.pause_for_trees(8) == timedelta()
