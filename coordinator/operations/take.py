@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals
-from cw_snapshot.coordinator.node.gpu_harm.gate import DriverGate
+from cw_snapshot.coordinator.node.gpu_harm.gate import GpuTakeAdmission
 from cw_snapshot.coordinator.node.phases.take_errors import NotEndedError, TakeAbortedError, restore_obstacles
 from cw_snapshot.coordinator.operations import terminals
 from cw_snapshot.coordinator.operations.commits.building import (
@@ -90,7 +90,7 @@ def _attempt(
     details: OperationDetails = {**executor.check_take(request), "options": options}
     with executor.session("take", request.job, details, progress), ExitStack() as held:
         assert executor.op is not None
-        gate = DriverGate(executor.settings, request.job, held)
+        gate = GpuTakeAdmission(executor.settings, request.job, held)
         try:
             _take(request, executor, repository, report, attempt, gate)
             gate.note_pass()
@@ -192,7 +192,7 @@ def _take(
     repository: Repository,
     report: TakeReport,
     attempt: Attempt,
-    gate: DriverGate,
+    gate: GpuTakeAdmission,
 ) -> None:
     """Run one attempt, and fill `report`."""
     executor.stage("preflight")
@@ -284,7 +284,7 @@ class _TakeSteps:
     """The participants' results so far."""
     caches: Replication | None
     cached_save: CachedSave | None
-    gate: DriverGate
+    gate: GpuTakeAdmission
     groups: Sequence[Sequence[int]]
     index: ChunkIndex
     relied_on: ReliedOn

@@ -50,7 +50,7 @@ class GpuDriverUntriedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class DriverGate:
+class GpuTakeAdmission:
     """Guards one take.
 
     :param held: keeps the hold of a trial, and must be closed when the take has ended.
