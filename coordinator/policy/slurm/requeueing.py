@@ -172,7 +172,8 @@ class JobRequeuer:
         successors = [successor for successor in successors if successor.is_same_script or not is_stopped]
         if not successors:
             return False
-        self._leave(record, f"not requeued, since it has submitted job {successors[0].number}")
+        number = successors[0].number
+        self._leave(record, f"not requeued, since it has submitted job {number}", successor=number)
         self._count_own_restart(record)
         if is_stopped:
             slurm_preemption.cancel(job)
@@ -254,8 +255,12 @@ class JobRequeuer:
             return lookup.result(ANSWER_TIME.total_seconds()) is not None
         return False
 
-    def _leave(self, record: SlurmJobRecord, what: str) -> None:
-        self._documents.change(record, lambda stored: setattr(stored, "save", "failed"))
+    def _leave(self, record: SlurmJobRecord, what: str, *, successor: str = "") -> None:
+        def conclude(stored: SlurmJobRecord) -> None:
+            stored.save = "failed"
+            stored.successor = successor or stored.successor
+
+        self._documents.change(record, conclude)
         self._log(f"Slurm job {self._job.name}: {what}")
 
     def _requeue(self, job: SqueueJob, record: SlurmJobRecord) -> None:

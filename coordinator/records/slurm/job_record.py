@@ -204,6 +204,8 @@ class SlurmJobRecord:
     saves: dict[str, StepSave] = field(default_factory=dict)
     signalled: list[str] = field(default_factory=list)
     """The steps of which a task has handled a SIGTERM, and then exited."""
+    successor: str = ""
+    """The number of a job that this one has submitted after its notice, and that goes on with its work."""
     own_failure: Literal["", "starts-anew", "stands"] = ""
     """What was decided when a resumed task failed while it repeated work (`OwnFailure`)."""
     harmed_at: float = 0
@@ -302,6 +304,10 @@ class SlurmJobRecord:
         if self.own_failure == "starts-anew":
             why = "it has failed before it had regained the work that it had lost"
             self._abandon_all(why, OutcomeCause.FAILED_REPEATING_WORK)
+        elif self.successor:
+            # Since 24.05, Slurm requeues such a job too. Resumed, it would repeat its successor's work.
+            why = f"it has submitted job {self.successor}, which may have gone on with its work"
+            self._abandon_all(why, OutcomeCause.OWN_RESTART)
         elif self.is_doubtful and (is_unexplained or has_missed_attempt):
             why = "the cluster store has lost what became of the job after its snapshot"
             self._abandon_all(why, OutcomeCause.RECORD_LOST)
@@ -315,6 +321,7 @@ class SlurmJobRecord:
         self.save = ""
         self.saves = {}
         self.signalled = []
+        self.successor = ""
         self.own_failure = ""
         self.harmed_at = 0
         self.reasons = {}

@@ -8,7 +8,8 @@ from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
 from cw_snapshot.coordinator.policy.slurm import requeueing
 from cw_snapshot.coordinator.policy.slurm.requeueing import JobRequeuer
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState, StopNotice
-from cw_snapshot.coordinator.records.slurm.job_record import StepSave
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepSave
+from cw_snapshot.coordinator.records.slurm.starts_anew import count_starts_anew
 from cw_snapshot.coordinator.schedulers import slurm_preemption
 from cw_snapshot.coordinator.schedulers.slurm_preemption import SubmittedJob
 from tests.support.slurm_records import RecordedJob
@@ -100,6 +101,22 @@ def test_a_job_whose_handler_has_submitted_a_successor_does_not_run_twice(site):
     site.submitted = [SubmittedJob("8", is_same_script=True)]
     assert advance(site, SaveStage.SIGNALLED) == "left"
     assert site.outcomes() == [("started-anew", "own-restart")]
+
+
+def test_a_job_that_slurm_requeues_beside_its_successor_starts_from_the_top_once(site):
+    site.task["state"] = "exited"
+    site.submitted = [SubmittedJob("8", is_same_script=True)]
+    assert advance(site, SaveStage.SIGNALLED) == "left"
+    record = site.record
+    record.begin_attempt(1, 1200, "n[1-2]", RequeueCause.PREEMPTION)
+    assert not record.resumable
+    assert "it has submitted job 8" in record.why_anew
+    count_starts_anew(site.documents.store, record)
+    assert site.outcomes() == [("started-anew", "own-restart")]
+
+    record.add_step(replace(record.steps[0], id="slurm-site-7.0-1", attempt=1, state="unfinished"))
+    record.begin_attempt(2, 1300, "n[1-2]", RequeueCause.PREEMPTION)
+    assert [step.id for step in record.resumable] == ["slurm-site-7.0-1"]
 
 
 @pytest.mark.parametrize("is_same_script", [True, False])
