@@ -142,7 +142,8 @@ def main() -> int:
         signal.signal(number, interrupt)
     say("Starting a Slurm with two nodes and our plugin, an agent on each node, etcd and a policy runner")
     try:
-        with slurm_site(2) as site, ExitStack() as at_end:
+        # The plain site, since the demo also runs on cgroup v2, where only that one is tested.
+        with slurm_site(2, release=None) as site, ExitStack() as at_end:
             at_end.callback(ignore_interrupts)
             try:
                 demonstrate(site)

@@ -7,11 +7,13 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.lab.slurm_site import SlurmSite, slurm_site
+from tests.support.slurm_releases import SlurmRelease
 
 
 @pytest.fixture(scope="module")
-def shared_site() -> Iterator[SlurmSite]:
-    with slurm_site(3) as made:
+def shared_site(request: pytest.FixtureRequest) -> Iterator[SlurmSite]:
+    """A test may choose another release of Slurm, as an indirect parameter."""
+    with slurm_site(3, release=getattr(request, "param", SlurmRelease.CURRENT)) as made:
         yield made
 
 

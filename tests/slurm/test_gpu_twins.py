@@ -131,7 +131,8 @@ def test_tasks_whose_gpu_memory_fits_only_alone_are_refused_and_run_on(fleet: Gp
     tasks, gpu_mib = 3, 96
     with fake_gpu.outside_memory(tasks, gpu_mib * MIB) as memory:
         program = f"{fleet.machine.fakes['job']} {fleet.device} {gpu_mib << 10} 500000"
-        task = f"RANK=$SLURM_PROCID FAKE_CUDA_MEMORY={memory}/$SLURM_PROCID exec {program}"
+        shared = site.share(memory, is_writable=True)
+        task = f"RANK=$SLURM_PROCID FAKE_CUDA_MEMORY={shared}/$SLURM_PROCID exec {program}"
         number = site.submit(f"srun sh -c '{task}'", "--nodes=1", f"--ntasks={tasks}", "--gres=gpu:1")
 
         def all_go_on() -> None:

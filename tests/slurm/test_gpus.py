@@ -59,6 +59,7 @@ def python_on_gpus(site, cuda_torch):
         )
         for folder in (Path(sys.prefix), Path(cuda_torch["PYTHONPATH"])):
             python = python.replace(str(folder), str(site.share(folder)))
+        memory = site.share(memory, is_writable=True)
         yield f"""sh -c 'FAKE_CUDA_MEMORY={memory}/$SLURM_PROCID exec "$@"' rank {python}"""
 
 

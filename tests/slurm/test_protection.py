@@ -36,7 +36,8 @@ def shared_site():
 
 @pytest.fixture
 def large_temporary_file():
-    with NamedTemporaryFile(dir="/tmp") as file:
+    """It is in /run, since each job has its own /tmp and /dev/shm, which start empty."""
+    with NamedTemporaryFile(dir="/run") as file:
         file.truncate(65 << 20)
         os.fchmod(file.fileno(), 0o644)
         yield file.name

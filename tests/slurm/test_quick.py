@@ -4,16 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.lab.slurm_site import slurm_site
-from tests.support.slurm_releases import SlurmRelease
-
 pytestmark = [pytest.mark.root, pytest.mark.lab]
-
-
-@pytest.fixture(scope="module")
-def shared_site():
-    with slurm_site(3, release=SlurmRelease.CURRENT) as made:
-        yield made
 
 
 @pytest.mark.quick("P15", "slurm-plugin")

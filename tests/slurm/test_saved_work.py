@@ -28,7 +28,8 @@ def save(site, *jobs):
     for job in jobs:
         site.wait_counting(job, "train0")
         site.take(f"{job}.0", "--stop")
-    site.wait("they are requeued", lambda: {site.slurm.state(job) for job in jobs} == {"PENDING"})
+        site.wait("it is requeued", lambda job=job: site.slurm.state(job) == "PENDING")
+        site.keep_queued(job)
 
 
 def runs_after_restart(site, job):

@@ -42,12 +42,6 @@ for size in 100 400; do python3 -c "b'x' * ($size << 20)"; echo $size MB: $?; do
 """
 
 
-@pytest.fixture(scope="module")
-def shared_site():
-    with slurm_site(3, release=SlurmRelease.CURRENT) as made:
-        yield made
-
-
 def submit_mpi(site, *options):
     (site.home / "uses_pmix.py").write_text(USES_PMIX)
     programs = site.slurm.bin.parent

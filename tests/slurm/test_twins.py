@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.lab.slurm_site import ADMIN, ENDED, OTHER_USER, USER
+from tests.support.slurm_releases import SlurmRelease
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 PROGRAM = Path(__file__).parents[1] / "support/jobs/twin.py"
@@ -63,27 +64,39 @@ def twins(site, handler):
     return pair
 
 
+def queued_jobs(site):
+    """Return the number, the count of requeues and the state of each job."""
+    queue = site.slurm.run("squeue", "-h", f"--user={USER}", "--Format=JobID,RestartCnt,State")
+    return [line.split() for line in queue.splitlines()]
+
+
 def preempt_all(site):
-    """Preempt every job, and free the nodes once they have left them."""
+    """Preempt every job, and free the nodes once they have left them. `run_to_the_end` starts them again."""
     nodes = f"--nodes={len(site.nodes)}"
     urgent = site.submit("sleep 900", "--partition=urgent", "--exclusive", nodes, user=OTHER_USER)
     site.wait("the urgent job runs", lambda: site.slurm.state(urgent) == "RUNNING", 200)
+    # None may start beside its successor, which works in the same folder.
+    for number, restarts, _ in queued_jobs(site):
+        if restarts != "0":
+            site.keep_queued(number)
     site.slurm.run("scancel", urgent)
 
 
 def run_to_the_end(site, *jobs):
-    """Let Slurm start what it has queued, and wait until nothing is left."""
+    """Let Slurm start what it has queued, requeued jobs last, and wait until nothing is left."""
     for job in jobs:
         (job.folder / "end").touch()
     hurried = set()
 
     def is_empty():
-        queue = site.slurm.run("squeue", "-h", f"--user={USER}", "--Format=JobID,RestartCnt,State")
-        for number, restarts, state in map(str.split, queue.splitlines()):
-            if state == "PENDING" and restarts != "0" and (number, restarts) not in hurried:
+        queue = queued_jobs(site)
+        if any(restarts == "0" for _, restarts, _ in queue):
+            return False
+        for number, restarts, state in queue:
+            if state == "PENDING" and (number, restarts) not in hurried:
                 hurried.add((number, restarts))
                 site.restart(number)
-        return not queue.strip()
+        return not queue
 
     site.wait("all jobs end", is_empty, 240)
 
@@ -100,12 +113,13 @@ def grace(site):
     site.slurm.run("scontrol", "update", "PartitionName=main", "GraceTime=120")
 
 
-@pytest.mark.quick("P15")
-def test_handlers_run_after_a_save_that_needs_no_runner(site):
-    leaves, leaves_twin = twins(site, "rm scratch")
-    requeues, requeues_twin = twins(site, REQUEUES)
-    submits, submits_twin = twins(site, "sbatch --snapshot=off job.sh")
-    jobs = (leaves, leaves_twin, requeues, requeues_twin, submits, submits_twin)
+def preempt_handlers(site):
+    """Take jobs with three kinds of handler through a preemption without a runner, and to their end.
+
+    Return each with its twin: one that only leaves, one that requeues itself, one that submits a successor.
+    """
+    pairs = [twins(site, handler) for handler in ("rm scratch", REQUEUES, "sbatch --snapshot=off job.sh")]
+    jobs = [job for pair in pairs for job in pair]
     without_steps = Job(site, "", launcher="")
     without_steps.works()
     site.wait_adopted(f"{without_steps.id}.batch")
@@ -114,14 +128,24 @@ def test_handlers_run_after_a_save_that_needs_no_runner(site):
     assert all((job.folder / "signalled").exists() for job in jobs)
     run_to_the_end(site, *jobs, without_steps)
 
-    # The handler's exit has completed the twin before its work was done.
-    assert (state_of(leaves_twin), leaves_twin.result) == ("COMPLETED", None)
-    assert leaves.result == requeues.result == submits.result == requeues_twin.result == submits_twin.result
-    assert leaves.result.count("\n") == 1
-    assert (leaves.starts, requeues.starts, submits.starts) == (1, 1, 2)
     assert [job.repeated_steps for job in jobs] == [0] * len(jobs)
     assert {state_of(job) for job in jobs} == {"COMPLETED"}
-    assert (without_steps.starts, without_steps.repeated_steps, without_steps.result) == (1, 0, leaves.result)
+    assert [ours.starts for ours, _ in pairs] == [1, 1, 2]
+    assert (without_steps.starts, without_steps.repeated_steps) == (1, 0)
+    assert without_steps.result == pairs[0][0].result
+    assert without_steps.result.count("\n") == 1
+    return pairs
+
+
+@pytest.mark.quick("P15")
+def test_handlers_run_after_a_save_that_needs_no_runner(site):
+    (leaves, leaves_twin), (requeues, requeues_twin), (submits, submits_twin) = preempt_handlers(site)
+    # Slurm requeues a job that exits in its grace time, so the twin has gone on from its own checkpoint.
+    assert (leaves_twin.starts, leaves_twin.result) == (2, leaves.result)
+    # It does so beside a successor too, and once more at the end of a job that has requeued itself. That run
+    # finds the last checkpoint, and only writes the result again.
+    assert submits.result == submits_twin.result == leaves.result * 2
+    assert requeues.result == requeues_twin.result == leaves.result * 2
 
 
 def test_after_a_failed_save_the_jobs_own_checkpoint_wins_over_an_old_snapshot(site):
@@ -215,3 +239,12 @@ def test_hooks_run_on_the_runners_machine(site):
     assert log.read_text() == f"before {ADMIN}\nafter {ADMIN}\n"
     run_to_the_end(site, ours)
     assert (ours.starts, ours.repeated_steps) == (1, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shared_site", [SlurmRelease.DISTRIBUTION], indirect=True, ids=["distribution"])
+def test_we_requeue_a_saved_job_whose_exit_an_older_slurm_takes_for_its_end(site):
+    (leaves, leaves_twin), (requeues, requeues_twin), (submits, submits_twin) = preempt_handlers(site)
+    # The handler's exit has completed the twin before its work was done.
+    assert leaves_twin.result is None
+    assert leaves.result == requeues.result == submits.result == requeues_twin.result == submits_twin.result

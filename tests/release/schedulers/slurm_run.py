@@ -121,7 +121,8 @@ def record(site: SlurmSite, folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    with slurm_site(3) as running:
+    # The plain site, since an earlier release's plugin can't resume jobs under PMIx or the step manager.
+    with slurm_site(3, release=None) as running:
         try:
             record(running, Path(sys.argv[1]))
         finally:

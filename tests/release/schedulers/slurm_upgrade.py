@@ -50,7 +50,8 @@ def run(site: SlurmSite) -> None:
 
 
 if __name__ == "__main__":
-    with slurm_site(1) as running:
+    # The plain site, since an earlier release's plugin can't resume jobs under PMIx or the step manager.
+    with slurm_site(1, release=None) as running:
         try:
             run(running)
         finally:

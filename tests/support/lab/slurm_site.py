@@ -1,8 +1,8 @@
 """A site with a real Slurm, etcd and our plugin, whose users know nothing of cw-snapshot.
 
-Given a `release`, its Slurm is configured as cluster kits do: a private /tmp for each job, limits on memory
-and devices, and as far as the release has them, PMIx by default, the step manager and slurmdbd. Each node
-then has its own /tmp and /dev/shm. Without one, it is the distribution's Slurm with none of this.
+Its Slurm is configured as cluster kits do: a private /tmp for each job, limits on memory and devices, and as
+far as the release has them, PMIx by default, the step manager and slurmdbd. Each node has its own /tmp and
+/dev/shm. The plain site, with `release=None`, has the distribution's Slurm and none of this.
 
 The tests in tests/slurm run on it, and so does `scripts/demo --slurm`.
 """
@@ -52,6 +52,7 @@ policies:
     triggers: [before_time_limit]
     {more}
 """
+_SHM = Path("/dev/shm")
 _ENCRYPT = """
 (umask 077; head -c 32 /dev/urandom >repository.key)
 echo key_file: $PWD/repository.key >>config.yaml
@@ -79,7 +80,7 @@ class SlurmSite:
         *,
         is_encrypted=False,
         grace=120,
-        release: SlurmRelease | None = None,
+        release: SlurmRelease | None,
     ) -> None:
         self.folder = folder
         self.repository = ""
@@ -108,6 +109,8 @@ class SlurmSite:
             folder / "machines", dict(zip((*self.nodes, ADMIN), networks, strict=True)), hosts, environment
         )
         stack.callback(self.site.end)
+        self._outside_shm = _SHM
+        """Where the nodes see this machine's /dev/shm."""
         for node in self.nodes:
             if release:
                 self._separate_temporary_folders(node)
@@ -161,6 +164,10 @@ class SlurmSite:
         for name in {path.parts[2] for path in needed if Path("/tmp") in path.parents}:
             (own / name).mkdir()
             self.type(f"mount --no-mtab --rbind /tmp/{name} {own / name}", node)
+        # The node's own /dev/shm hides this machine's, in which `share` may have to find a folder.
+        self._outside_shm = self.site.folder / "shm"
+        self._outside_shm.mkdir(exist_ok=True)
+        self.type(f"mount --no-mtab --bind {_SHM} {self._outside_shm}", node)
         self.type(f"mount --no-mtab --rbind {own} /tmp; mount --no-mtab -t tmpfs none /dev/shm", node)
 
     def type(self, text: str, machine: str = ADMIN) -> str:
@@ -178,6 +185,8 @@ class SlurmSite:
     def share(self, source: Path, *, is_writable=False) -> Path:
         """Mount a folder where the users of all nodes can reach it."""
         shared = Path(mkdtemp(prefix="shared-", dir=self.folder))
+        if source.is_relative_to(_SHM):
+            source = self._outside_shm / source.relative_to(_SHM)
         for node in self.nodes:
             self.type(f"mount --no-mtab --bind -o {'rw' if is_writable else 'ro'} {source} {shared}", node)
         return shared
@@ -289,6 +298,10 @@ class SlurmSite:
             "sleep 900", "--partition=urgent", "--exclusive", f"--nodelist={node}", user=OTHER_USER
         )
 
+    def keep_queued(self, job) -> None:
+        """Keep a requeued job waiting until `restart`. Slurm would start it after two minutes."""
+        self.slurm.run("scontrol", "update", f"JobId={job}", "StartTime=now+1hour", check=False)
+
     def restart(self, *jobs) -> None:
         for job in jobs:
             self.wait(f"job {job} is requeued", lambda job=job: self.slurm.state(job) in ("PENDING", *ENDED))
@@ -356,9 +369,18 @@ def _remove_abandoned_labs() -> None:
 
 @contextmanager
 def slurm_site(
-    nodes: int, *, is_encrypted=False, grace=120, release: SlurmRelease | None = None, **variables: str
+    nodes: int,
+    *,
+    is_encrypted=False,
+    grace=120,
+    release: SlurmRelease | None = SlurmRelease.CURRENT,
+    **variables: str,
 ) -> Iterator[SlurmSite]:
-    """:param variables: for all our commands and daemons."""
+    """Start a site, and remove it afterwards.
+
+    :param release: None for the plain site.
+    :param variables: for all our commands and daemons.
+    """
     _remove_abandoned_labs()
     with ExitStack() as stack:
         yard = Yard()
