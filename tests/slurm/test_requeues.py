@@ -237,8 +237,10 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(5))
 print("ready", flush=True); time.sleep(600)'""")
     site.wait("it runs", lambda: "ready" in site.output(job))
     site.preempt(site.slurm.facts(job)["NodeList"])
-    assert site.finish(job) == ("FAILED", "5:0")
-    assert f"Slurm job {job}: not saved" in site.site.logs(AGENT)
+    # Slurm requeues a job that exits in its grace time, whatever its status.
+    site.wait("it is requeued", lambda: site.slurm.state(job) == "PENDING")
+    assert "task 0: Exited with exit code 5" in site.output(job)
+    assert f"Slurm job {job}: not saved; it gets Slurm's signals" in site.site.logs(AGENT)
     site.wait("the runner has its report", lambda: f"{job}.0: no snapshot" in site.runner_log)
 
 

@@ -37,6 +37,14 @@ executor = submitit.SlurmExecutor("submitit")
 executor.update_parameters(time=5, partition="main", stderr_to_stdout=True)
 print(executor.submit(operator.mul, 6, 7).result())
 """
+DESCRIPTORS = """
+import os, socket, stat
+for fd in sorted(map(int, os.listdir("/proc/self/fd"))):
+    if os.path.lexists(f"/proc/self/fd/{fd}"):  # the listing's own is closed by now
+        is_socket = stat.S_ISSOCK(os.fstat(fd).st_mode)
+        listens = is_socket and socket.socket(fileno=os.dup(fd)).getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+        print(f"{fd} listens" if listens else fd)
+"""
 TWO = "#SBATCH -N2\n"
 SCRIPTS = {
     "exit": "echo out; echo err >&2; exit 7",
@@ -70,7 +78,8 @@ SCRIPTS = {
     "scancel": "trap 'echo trapped; exit 3' TERM; scancel $SLURM_JOB_ID; sleep 600 & wait",
     "pgrep": "srun sh -c 'pgrep -fc \"only-[h]ere-$SLURM_JOB_ID\"; exit' only-here-$SLURM_JOB_ID",
     "limits": "ulimit -n 333 -s 4444; umask 027; srun sh -c 'cat /proc/self/limits; umask; nice'",
-    "inherited": "srun grep -E '^(Sig[BI]|NoNew|Cap|[UG]id|Groups|Cpus_a)' /proc/self/status; srun ls /proc/self/fd",
+    "inherited": "srun grep -E '^(Sig[BI]|NoNew|Cap|[UG]id|Groups|Cpus_a)' /proc/self/status",
+    "descriptors": "srun python3 descriptors.py; srun --mpi=none python3 descriptors.py",
     "variables": "srun env -0 | cut -zd= -f1 | tr '\\0' '\\n' | grep -vE 'SLURM_CW_SNAPSHOT|CWSNAP_ADDED|APPTAINER_MOUNT' | sort",
     "no export": "#SBATCH --export=NIL\nSRUN /bin/echo bare",
     "task prolog": "printf '#!/bin/sh\\necho export A=b' >prolog; chmod +x prolog; srun --task-prolog=$PWD/prolog printenv A",
@@ -87,7 +96,8 @@ SCRIPTS = {
 def run_all(site):
     """Return what each script has printed, and what Slurm has recorded of it."""
     site.new_home()
-    for name, text in {"signals.py": SIGNALS, "pmi.py": PMI, "submits.py": SUBMITIT}.items():
+    programs = {"signals.py": SIGNALS, "pmi.py": PMI, "submits.py": SUBMITIT, "descriptors.py": DESCRIPTORS}
+    for name, text in programs.items():
         (site.home / name).write_text(text)
     site.type(f"install -m 4755 /usr/bin/id {site.home}/id")
     jobs = {
@@ -123,6 +133,9 @@ def without_plugin(shared_site):
     assert results["submitit"][0] == "42\n"
     assert results["signal to all"][0].split() == ["child", "[36]", "parent", "[36]"]
     assert results["heterogeneous step"][0] == "a\nb\n"
+    # The one difference that is meant: our wrapper closes the listening socket that Slurm's PMIx plugin leaks.
+    descriptors, accounted = results["descriptors"]
+    results["descriptors"] = (re.sub(r"\d+ listens\n", "", descriptors), accounted)
     return results
 
 
