@@ -12,6 +12,8 @@ import pytest
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 REASONS = {
+    # It comes first, since Slurm fills one node after the other, and would leave it only one.
+    "between-steps": "#SBATCH --nodes=2\nsleep 600\nsrun true",
     "": "srun sleep 600",
     "no-requeue": "#SBATCH --no-requeue\nsrun sleep 600",
     "own-signal": "#SBATCH --signal=USR1@60\nsrun sleep 600",
@@ -20,7 +22,6 @@ REASONS = {
     "input": "srun sleep 600 <count.py",
     "output": "srun sleep 600 >results.csv",
     "piped-output": "best=$(srun sleep 600 | grep loss)",
-    "between-steps": "#SBATCH --nodes=2\nsleep 600\nsrun true",
     "takes-fail": "srun python3 -c 'import os, time; os.pidfd_open(os.getppid()); time.sleep(600)'",
 }
 METRICS = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9465/metrics').read().decode())"
