@@ -12,8 +12,9 @@ from tests.support.slurm_releases import SlurmRelease
 
 @pytest.fixture(scope="module")
 def shared_site(request: pytest.FixtureRequest) -> Iterator[SlurmSite]:
-    """A test may choose another release of Slurm, as an indirect parameter."""
-    with slurm_site(3, release=getattr(request, "param", SlurmRelease.CURRENT)) as made:
+    """A test may ask for the plain site, with the indirect parameter "plain"."""
+    is_plain = getattr(request, "param", "") == "plain"
+    with slurm_site(3, release=None if is_plain else SlurmRelease.CURRENT) as made:
         yield made
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.lab.slurm_site import ADMIN, ENDED, OTHER_USER, USER
-from tests.support.slurm_releases import SlurmRelease
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 PROGRAM = Path(__file__).parents[1] / "support/jobs/twin.py"
@@ -241,8 +240,9 @@ def test_hooks_run_on_the_runners_machine(site):
     assert (ours.starts, ours.repeated_steps) == (1, 0)
 
 
+# With a private /tmp, Slurm 22.05 may fail a job that returns to its node, also without us.
 @pytest.mark.slow
-@pytest.mark.parametrize("shared_site", [SlurmRelease.DISTRIBUTION], indirect=True, ids=["distribution"])
+@pytest.mark.parametrize("shared_site", ["plain"], indirect=True)
 def test_we_requeue_a_saved_job_whose_exit_an_older_slurm_takes_for_its_end(site):
     (leaves, leaves_twin), (requeues, requeues_twin), (submits, submits_twin) = preempt_handlers(site)
     # The handler's exit has completed the twin before its work was done.
