@@ -33,7 +33,7 @@ def turn_to_write(
     """Keep other restores out of the container, delete what the job had deleted, and yield the entries that
     remain to be written.
 
-    :raises OSError: the image lacks a folder that the job needs.
+    :raises OSError: the image lacks a folder that the job needs. Nothing has been changed then.
     """
     with (PROC / str(root.pid) / "ns/mnt").open("rb") as namespace:
         fcntl.flock(namespace, fcntl.LOCK_EX)
@@ -45,6 +45,7 @@ def _prepare(
 ) -> dict[str, ChangeEntry]:
     began_ns = root.task_began_ns
     remaining = {}
+    deleted: list[str] = []
     for path, entry in entries.items():
         with ExitStack() as opened:
             name = basename(path)
@@ -57,9 +58,7 @@ def _prepare(
             is_folder = present is not None and stat.S_ISDIR(present.st_mode)
             if entry.type in FOLDERS and entry.target and is_folder:
                 folder_fd = opened.enter_context(opened_beneath(parent_fd, name))
-                for deleted in _deleted_by_job(entry, folder_fd, began_ns, areas):
-                    if deleted not in entries:
-                        writer.remove(deleted)
+                deleted += _deleted_by_job(entry, folder_fd, began_ns, areas)
             elif entry.type in FOLDERS and entry.target.strip("/"):
                 why = "the image lacks this folder: it is another image, or the job has renamed the folder"
                 raise OSError(errno.ENOENT, why, path)
@@ -68,6 +67,10 @@ def _prepare(
             writer.inodes[path] = present.st_ino
         else:
             remaining[path] = entry
+    # Delete last. After a refusal the job starts from the top in this container, and needs all of its image.
+    for path in deleted:
+        if path not in entries:
+            writer.remove(path)
     return remaining
 
 

@@ -78,3 +78,5 @@ def test_a_renamed_folder_of_the_image_is_refused(tmp_path):
     (tmp_path / "old/opt/tool").rename(tmp_path / "old/opt/moved")
     with pytest.raises(OSError, match=r"the image lacks this folder.*/opt/moved"):
         to_write(start_in(tmp_path / "new"), changes(old))
+    # The job starts from the top in this container.
+    assert (tmp_path / "new/opt/tool/file").read_text() == "image"
