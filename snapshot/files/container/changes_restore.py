@@ -236,6 +236,10 @@ class RestoredChanges:
     def _existing_changes(self) -> dict[str, WalkedEntry]:
         """List what this container has written so far, by path."""
         existing: dict[str, WalkedEntry] = {}
+        # A task's user may have made any folder of the node its root, so root must not walk it (P8). Such a
+        # container is new, and `turn_to_write` looks at what other restores have written.
+        if self._root.task_began_ns:
+            return existing
         for area in self._areas.carried:
             for walked in walk(self._root, self._areas, area):
                 if not stat.S_ISSOCK(walked.stat.st_mode):  # criu replaces them
