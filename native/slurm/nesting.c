@@ -13,6 +13,7 @@
 #include <limits.h>
 #include <poll.h>
 #include <stddef.h>
+#include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 
@@ -20,9 +21,6 @@
 /* The name of the outer cw-task's abstract socket, and the container's image. Apptainer removes the prefix. */
 #define OUTER_VARIABLE STATE_VARIABLE "_OUTER"
 #define FOR_CONTAINER  "APPTAINERENV_"
-/* Every image has these mount points, and Apptainer uses neither. It can't make new ones under --writable. */
-#define INNER_FOLDER   "/.singularity.d/actions"
-#define INNER_SCRIPT   "/.singularity.d/env/01-base.sh"
 
 enum { VERSION = 1, QUESTION_MS = 1000, ANSWER_MS = 30000 };
 
@@ -59,7 +57,7 @@ static ssize_t receive(int connection, char *buffer, size_t room, int millisecon
 
 /* -- outside the container ------------------------------------------------------------------------------ */
 
-int cw_await_containers(void)
+int cw_await_containers(const struct task *task)
 {
 	char self[PATH_MAX] = "", *mounts, *script;
 	struct sockaddr_un address = { AF_UNIX, "" };
@@ -70,6 +68,10 @@ int cw_await_containers(void)
 	    readlink("/proc/self/exe", self, sizeof(self) - 1) < 0 || strpbrk(dirname(self), " ,:\"\n") ||
 	    asprintf(&script, "%s/apptainer.sh", self) < 0 || access(script, R_OK))
 		return -1;
+	if (cw_may_lack_mount_points(task->command)) {
+		memfd_create("cw-task-spares-writable", MFD_CLOEXEC); /* for the agent's reason (obstacles.py) */
+		return -1;
+	}
 	int listener = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
 	/* The kernel chooses the name (unix(7), autobind). */
 	if (bind(listener, (struct sockaddr *)&address, sizeof(sa_family_t)) || listen(listener, SOMAXCONN) ||

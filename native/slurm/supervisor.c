@@ -401,7 +401,7 @@ void cw_supervise(const struct task *given, int front, int signals)
 	if (task->container)
 		setpgid(0, 0); /* we must outlast a SIGKILL for the group, to pass it on */
 	else
-		containers = cw_await_containers();
+		containers = cw_await_containers(task);
 	publish_facts(has_gpus);
 	waits ? set_state(WAITING) : start();
 	for (;;) {

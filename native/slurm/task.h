@@ -14,6 +14,9 @@
 /* Where the agent's socket is. In Apptainer, that folder is mounted over one that lies beside cw-task. */
 #define AGENT_FOLDER	   "/run/cw-snapshot"
 #define INNER_AGENT_FOLDER "/.singularity.d/actions/slurm-plugin"
+/* Every image that Apptainer has built has these mount points, and Apptainer uses neither. */
+#define INNER_FOLDER	   "/.singularity.d/actions"
+#define INNER_SCRIPT	   "/.singularity.d/env/01-base.sh"
 
 struct task {
 	char **command;
@@ -43,7 +46,10 @@ _Noreturn void cw_supervise(const struct task *task, int front, int signals);
 int cw_set_variables(const struct task *task);
 
 /* Set the variables that make Apptainer start an inner cw-task, and return a listener for those; or -1. */
-int cw_await_containers(void);
+int cw_await_containers(const struct task *task);
+
+/* Return whether a command may start Apptainer with --writable on a folder that lacks our mount points. */
+int cw_may_lack_mount_points(char *const *command);
 
 /* Accept an inner cw-task and tell it its settings. That of container number `waiting` is to wait for a restore. */
 void cw_answer_container(const struct task *task, int listener, unsigned waiting);

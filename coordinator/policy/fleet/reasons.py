@@ -98,6 +98,16 @@ SLURM_TEXTS = _COMMON_TEXTS | {
         "its container shows its user as root",
         "give srun --no-container-remap-root, or leave out Apptainer's --fakeroot",
     ),
+    "container-fuse": (
+        "its container's root is a FUSE mount, which only that container can read",
+        "leave out --writable-tmpfs and --overlay, or use --writable-tmpfs with a folder from "
+        "`apptainer build --sandbox`",
+    ),
+    "container-writable": (
+        "it may use Apptainer's --writable on a folder that lacks our mount points",
+        "make the folder with `apptainer build --sandbox` before the task starts, and give its full path "
+        "in the same command, without a variable",
+    ),
     "container-mounts": (
         "its container lacks cw-task or the agent's socket",
         f"run `start-cluster` again, which gives enroot the mounts; see {_CONTAINERS_REFERENCE}",

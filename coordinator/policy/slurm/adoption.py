@@ -58,6 +58,8 @@ _TRANSIENT_REASONS = (
     "too-many",
     "own-wrapper",
     "container",
+    "container-fuse",
+    "container-writable",
     "observed",
     CANNOT_READ,
     CANNOT_RESTORE,

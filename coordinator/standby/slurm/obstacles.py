@@ -30,6 +30,8 @@ _LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")
 _MPI_DAEMONS = ("orted", "prted", "hydra_")
 _LOG_NAMES = (".log", ".out", ".err", "/log", "/log.txt")
 _STDOUT = 1
+_SPARES_WRITABLE = "/memfd:cw-task-spares-writable (deleted)"
+"""A wrapper that has this empty memfd gives Apptainer no mounts (native/slurm/writable_images.c)."""
 
 
 def of_unwrapped(pid: int) -> UnprotectedReason | None:
@@ -122,9 +124,7 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
     :param is_batch: the task is the job's batch script, and not one that srun has started.
     """
     if _has_closed_root(reaper):
-        return UnprotectedReason(
-            "container", "its root is a FUSE mount, as with --writable-tmpfs or --overlay"
-        )
+        return UnprotectedReason("container-fuse")
     names = containers.first_processes(root)
     if not {"cw-snapshot", "cw-standby"}.isdisjoint(names.values()):
         return UnprotectedReason("own-wrapper")
@@ -137,7 +137,7 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
             if starts_steps:
                 return UnprotectedReason("between-steps")
             if _is_in_container(pid, reaper):
-                return UnprotectedReason("container-root" if _is_remapped(pid) else "container")
+                return _of_unwrapped_container(pid, reaper)
     if _is_in_container(reaper, os.getpid()):
         if _is_remapped(reaper):
             return UnprotectedReason("container-root")
@@ -152,6 +152,15 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
         return UnprotectedReason("mpi", "pmi2 connects every task, and pmix only those that use MPI")
     refusals = hard_refusals(reaper)
     return UnprotectedReason("takes-fail", str(refusals[0])) if refusals else None
+
+
+def _of_unwrapped_container(pid: int, reaper: int) -> UnprotectedReason:
+    """Return why a process below a wrapper is in a container that has no inner wrapper."""
+    if _is_remapped(pid):
+        return UnprotectedReason("container-root")
+    if any(descriptor.target == _SPARES_WRITABLE for descriptor in procfs.descriptors(reaper)):
+        return UnprotectedReason("container-writable")
+    return UnprotectedReason("container")
 
 
 def _consumer_of_steps(names: Mapping[int, str]) -> str:
