@@ -27,6 +27,7 @@ def start_in(folder: Path) -> ContainerRoot:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text("image")
         os.utime(folder / name, (1, 1))
+    os.utime(folder / "opt/tool", (1, 1))
     time.sleep(0.02)
     folder.with_suffix(".start").touch()
     root = ContainerRoot(os.getpid())
