@@ -43,6 +43,7 @@ _MOUNTS = _any_of(
     r"(/var)?/run/nvidia-(container-devices|persistenced|fabricmanager)(/.*)?|/tmp/nvidia-mps",
     r"/etc/(cufile\.json|nvidia/nvidia-application-profiles-rc\.d|vulkan/icd\.d)",
     r".*/(pmix\.|spmix_appdir_(\d+_)?)\d+\.\d+",  # Slurm's job and step
+    r".*/job\d+/slurm_script",  # pyxis, from a spool folder that may have the node's name
 )
 _HOOK_FILES = _any_of(
     _HOOK_FOLDER,

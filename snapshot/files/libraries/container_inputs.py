@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.files.restore.comparison import inspect_file
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, create
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import TreeMetadata
@@ -58,10 +59,10 @@ class ContainerInputCopies:
             if decision.act is not FileAction.REFUSE or record.id not in self._streams:
                 return decision
             current = inspect_file(record, self._root)
-            # Even for a script, a missing folder is a volume that the container lacks.
-            copy_suffices = not current.folder_gone and small_inputs.copy_will_do(
-                record, current, self._began
-            )
+            # Even for a script, a missing folder is a volume that the container lacks, unless it was only
+            # made for a mount of the runtime's.
+            lacks_volume = current.folder_gone and not is_runtime_mount(record.path)
+            copy_suffices = not lacks_volume and small_inputs.copy_will_do(record, current, self._began)
             return (
                 replace(decision, act=FileAction.OLD_COPY) if copy_suffices and self._folder() else decision
             )

@@ -8,6 +8,7 @@
 #include <pthread.h>
 #include <sched.h>
 #include <signal.h>
+#include <slurm/slurm.h>
 #include <slurm/spank.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -50,12 +51,17 @@ int slurm_spank_init(spank_t spank, int argc, char **argv)
 
 static pid_t start_container(spank_t spank, const char *enroot)
 {
-	char job[16];
-	uint32_t number = 0;
-	int status = 0;
+	char job[16], **words;
+	uint32_t number = 0, step = 0;
+	int status = 0, count;
 
 	spank_get_item(spank, S_JOB_ID, &number);
 	snprintf(job, sizeof(job), "%u", number);
+	/* A batch script is mounted at its path in the spool folder. */
+	spank_get_item(spank, S_JOB_STEPID, &step);
+	if (step == SLURM_BATCH_SCRIPT && (spank_get_item(spank, S_JOB_ARGV, &count, &words) ||
+					   asprintf(&values[MOUNTS], "%1$s,%2$s:%2$s", values[MOUNTS], words[0]) < 0))
+		return -1;
 	pid_t pid = fork();
 	if (!pid) {
 		for (int fd = 3; fd < 1024; fd++)
