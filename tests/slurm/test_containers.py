@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import pwd
+import re
 import shutil
 from contextlib import suppress
+from itertools import cycle
+from pathlib import Path
 
 import pytest
 
 from tests.support.lab.slurm_containers import ENROOT_MOUNTS, SiteContainers, add_containers
+from tests.support.lab.slurm_site import USER
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
@@ -21,6 +26,27 @@ echo before >&5
 python3 count.py $1
 echo after >&5
 echo files: $(cat /usr/lib/installed$SLURM_PROCID /usr/log$SLURM_PROCID; ls /var/new; ls /opt)
+"""
+LINKS = """
+set -e
+mkdir /var/data
+echo own >/var/data/secret
+python3 -c "import os; os.symlink('$2', '/usr/folder'); os.symlink('$2/secret', '/usr/file')"
+exec 5>>/var/data/secret
+rights() { while read name rest; do [[ $name != @([UG]id|Cap[PEA]*|NoNew*): ]] || echo $1 $name $rest; done; }
+rights before </proc/$$/status
+python3 count.py $1
+rights after </proc/$$/status
+echo more >&5
+links=$(python3 -c "import os; print(*map(os.readlink, ['/usr/folder', '/usr/file']))")
+echo files: $(cat /var/data/secret) ${links//$2/CLOSED}
+"""
+RENAMES = """
+set -e
+rm /usr/bin/head
+mv /opt /var/moved
+cat /var/moved/of-image
+python3 count.py $1
 """
 HANDLER = """
 import signal, sys
@@ -42,35 +68,59 @@ def apptainer(containers, options="", image=None) -> str:
     return f"{containers.apptainer} --silent exec {options} {image or containers.sif}"
 
 
+def own_image(site, containers) -> Path:
+    """Give the user a folder that Apptainer has not built."""
+    site.as_user("cp", "-r", containers.folder, "image")
+    return site.home / "image"
+
+
 def wait_adopted(site, job, name: str) -> None:
     """Wait until the tree that counts is adopted, and not only a script around it."""
     site.wait_counting(job, name)
+    node = site.slurm.facts(job)["NodeList"]
 
     def is_adopted() -> bool:
-        records = site.site.path("n1", "/var/lib/cw-snapshot").rglob("*.json")
+        records = site.site.path(node, "/var/lib/cw-snapshot").rglob("*.json")
         with suppress(FileNotFoundError):
-            return any(f'"{name[:-1]}"' in record.read_text() for record in records)
+            # A word of its command, or the end of "slurm_script".
+            return any(re.search(f'["_]{name[:-1]}"', record.read_text()) for record in records)
         return False
 
     site.wait(f"{name} is adopted", is_adopted, 60)
 
 
+def submit_spread(site, scripts: dict[str, str | list[str]]) -> dict[str, str]:
+    """Submit each script, which may be followed by its options, to the next node.
+
+    A save must begin within 30 s. On a loaded machine, several on one node can't: they share their agent's
+    part of the CPU (sched(7), autogroup).
+    """
+    jobs = {}
+    for (name, script), node in zip(scripts.items(), cycle(site.nodes)):
+        words = [script] if isinstance(script, str) else script
+        jobs[name] = site.submit(*words, f"--nodelist={node}")
+    return jobs
+
+
 def preempt(site, jobs: dict[str, str], in_the_queue=lambda: None) -> None:
-    """Move jobs from n1 to other nodes, and let them end. Each runs `count.py` with its name."""
+    """Move each job to the next node, and let it end. Each runs `count.py` with its name."""
     for name, job in jobs.items():
         wait_adopted(site, job, f"{name}0")
-        assert site.slurm.facts(job)["NodeList"] == "n1"
-    site.slurm.run("scontrol", "update", "NodeName=n[2-3]", "State=DRAIN", "Reason=later")
-    site.preempt("n1")
-    for job in jobs.values():
-        site.wait(f"job {job} is requeued", lambda job=job: site.slurm.state(job) == "PENDING")
+    nodes = {job: site.slurm.facts(job)["NodeList"] for job in jobs.values()}
+    urgent = [site.preempt(node) for node in set(nodes.values())]
+    for job in nodes:
+        site.wait(f"job {job} is requeued", lambda job=job: site.slurm.state(job) == "PENDING", 240)
     in_the_queue()
-    site.slurm.run("scontrol", "update", "NodeName=n[2-3]", "State=RESUME")
+    for job, node in nodes.items():
+        following = site.nodes[(site.nodes.index(node) + 1) % len(site.nodes)]
+        site.slurm.run("scontrol", "update", f"JobId={job}", f"ReqNodeList={following}")
+    site.slurm.run("scancel", *urgent)
     site.restart(*jobs.values())
     for name, job in jobs.items():
         site.wait_counting(job, f"{name}0")
     for name, job in jobs.items():
         assert site.finish(job, name) == ("COMPLETED", "0:0")
+        assert site.slurm.facts(job)["NodeList"] != nodes[job]
 
 
 def assert_resumed(site, job, *ranks: str) -> None:
@@ -88,11 +138,12 @@ def test_jobs_resume_with_their_files_unless_the_image_has_changed(site, contain
     )
     image = shutil.copy(containers.sif, site.home / "own.sif")
     writable = f"srun {pyxis(containers.sqsh)} --container-writable bash installs.sh pyxis"
-    jobs = {
-        "pyxis": site.submit(writable, "-N1", "-n2"),
-        "second": site.submit("srun bash wrapper.sh"),
-        "changed": site.submit(f"srun {apptainer(containers, image=image)} python3 count.py changed"),
+    scripts = {
+        "pyxis": [writable, "-N1", "-n2"],
+        "second": "srun bash wrapper.sh",
+        "changed": f"srun {apptainer(containers, image=image)} python3 count.py changed",
     }
+    jobs = submit_spread(site, scripts)
 
     def change_image() -> None:
         with image.open("ab") as file:
@@ -110,22 +161,70 @@ def test_jobs_resume_with_their_files_unless_the_image_has_changed(site, contain
     assert str(image) in site.output(jobs["changed"])
 
 
+def test_a_snapshot_gives_a_container_nothing_of_roots(site, containers):
+    """P8. The third job shares the preemption: its restore is refused, and must leave its new root whole."""
+    closed = site.folder / "closed"
+    closed.mkdir(0o700, exist_ok=True)
+    secret = closed / "secret"
+    secret.write_text("root's")
+    secret.chmod(0o600)
+    before = [closed.stat().st_ctime_ns, secret.stat().st_ctime_ns]
+    (site.home / "links.sh").write_text(LINKS)
+    (site.home / "renames.sh").write_text(RENAMES)
+    image = own_image(site, containers)
+    writable = f"srun {pyxis(containers.sqsh)} --container-writable"
+    scripts = {
+        "pyxis": f"{writable} --container-name=kept bash links.sh pyxis {closed}",
+        "tmpfs": f"srun {apptainer(containers, '--writable-tmpfs', image)} bash links.sh tmpfs {closed}",
+        "renamed": f"{writable} bash renames.sh renamed",
+    }
+    jobs = submit_spread(site, scripts)
+
+    # A take reads the container's root with the user's rights.
+    site.wait_counting(jobs["pyxis"], "pyxis0")
+    step = site.wait_adopted(f"{jobs['pyxis']}.0")
+    root = f"/var/lib/enroot/{jobs['pyxis']}-kept"
+    site.type(f"install -m 600 {secret} {root}/usr/of-root", "n1")
+    refusal = site.type(f"! cw-snapshot take {step} --max-pause 120s 2>&1")
+    assert "/usr/of-root: Permission denied" in refusal
+    site.type(f"rm {root}/usr/of-root", "n1")
+
+    # The next node has a container of that name already, with a link in the place of the job's folder.
+    unpack = f"{site.folder}/containers/unsquashfs -processors 1 -no-xattrs -d {root} {containers.sqsh}"
+    site.type(f"{unpack}; ln -s {closed} {root}/var/data; chown -hR {USER}: {root}", "n2")
+
+    preempt(site, jobs)
+    assert [closed.stat().st_ctime_ns, secret.stat().st_ctime_ns] == before
+    assert secret.read_text() == "root's"
+    uid = pwd.getpwnam(USER).pw_uid
+    for name in ("pyxis", "tmpfs"):
+        assert_resumed(site, jobs[name], f"{name}0")
+        output = site.output(jobs[name])
+        assert "files: own more CLOSED CLOSED/secret\n" in output
+        old, new = (dict(re.findall(rf"(?m)^{when} (\w+): (.*)$", output)) for when in ("before", "after"))
+        # Its user namespace is gone, in which no setuid program had an effect either.
+        assert new == old | {"NoNewPrivs": "1"}
+        assert new["Uid"].split() == [str(uid)] * 4
+        assert {int(new[capabilities], 16) for capabilities in ("CapPrm", "CapEff", "CapAmb")} == {0}
+
+    assert len(site.runs(jobs["renamed"], "renamed0")) == 2
+    assert "/var/moved: the image lacks this folder" in site.output(jobs["renamed"])
+
+
 @pytest.mark.slow
 def test_other_ways_to_start_apptainer_resume(site, containers):
     (site.home / "installs.sh").write_text(INSTALLS.replace("set -e", "set -e; SLURM_PROCID=0"))
     (site.home / "handler.py").write_text(HANDLER)
-    image = site.home / "image"
-    site.as_user("cp", "-r", containers.folder, image)
+    image = own_image(site, containers)
     contained = apptainer(containers, "--containall --bind $PWD --pwd $PWD --env SLURM_PROCID=0")
-    jobs = {
-        "contained": site.submit(f"srun {contained} python3 count.py contained"),
+    scripts = {
+        "contained": f"srun {contained} python3 count.py contained",
+        "handler": f"srun {apptainer(containers)} python3 handler.py handler",
+        "tmpfs": f"srun {apptainer(containers, '--writable-tmpfs', image)} bash installs.sh tmpfs",
         # The script is adopted before it starts its container.
-        "batch": site.submit(f"sleep 12\n{apptainer(containers)} python3 count.py batch | cat"),
-        "handler": site.submit(f"srun {apptainer(containers)} python3 handler.py handler"),
-        "tmpfs": site.submit(
-            f"srun {apptainer(containers, '--writable-tmpfs', image)} bash installs.sh tmpfs"
-        ),
+        "batch": f"sleep 12\n{apptainer(containers)} python3 count.py batch | cat",
     }
+    jobs = submit_spread(site, scripts)
     preempt(site, jobs)
     for name in ("contained", "batch", "tmpfs"):
         assert_resumed(site, jobs[name], f"{name}0")
@@ -137,22 +236,28 @@ def test_other_ways_to_start_apptainer_resume(site, containers):
 @pytest.mark.slow
 def test_a_changed_image_of_pyxis_is_refused_by_name(site, containers):
     image = shutil.copy(containers.sqsh, site.home / "own.sqsh")
-    jobs = {
-        "changed": site.submit(f"srun {pyxis(image)} python3 count.py changed"),
-        "script": site.submit(
-            "python3 count.py script", *pyxis(containers.sqsh).replace("$PWD", str(site.home)).split()
-        ),
+    scripts = {
+        "changed": f"srun {pyxis(image)} python3 count.py changed",
+        "script": [
+            "python3 count.py script\necho last line",
+            *pyxis(containers.sqsh).replace("$PWD", str(site.home)).split(),
+        ],
     }
+    jobs = submit_spread(site, scripts)
     preempt(site, jobs, lambda: image.write_bytes(image.read_bytes() + b"\0"))
     assert len(site.runs(jobs["changed"], "changed0")) == 2
     assert str(image) in site.output(jobs["changed"])
     assert_resumed(site, jobs["script"], "script0")
+    assert site.output(jobs["script"]).endswith("last line\n")
 
 
 def test_other_containers_run_as_without_us_and_have_their_reasons(site, containers):
     mounts = site.site.path("n3", ENROOT_MOUNTS)
     text = mounts.read_text()
     inside = f"{apptainer(containers)} python3 count.py run"
+    by_hand = apptainer(
+        containers, "--writable --no-home --bind $PWD:/opt --pwd /opt", own_image(site, containers)
+    )
     scripts = [
         (
             "container-root",
@@ -162,7 +267,8 @@ def test_other_containers_run_as_without_us_and_have_their_reasons(site, contain
         ("container-mounts", "n3", f"srun {pyxis(containers.sqsh)} python3 count.py run"),
         ("container", "n1", f"srun python3 -c \"import os; os.system('{inside}')\""),
         ("container", "n2", f"srun bash -c 'APPTAINER_MOUNT=src=/usr,dst=/mnt {inside}; true'"),
-        ("container", "n3", f"srun {apptainer(containers, '--writable-tmpfs')} python3 count.py run"),
+        ("container-fuse", "n3", f"srun {apptainer(containers, '--writable-tmpfs')} python3 count.py run"),
+        ("container-writable", "n1", f"srun {by_hand} python3 count.py run"),
         ("piped-output", "n2", f"srun bash -c '{inside} | while read line; do echo $line; done'"),
     ]
     try:
@@ -193,6 +299,8 @@ def test_containers_behave_as_without_the_plugin(site, containers):
         f"PATH=$PATH:{containers.apptainer.parent}\n"
         f"apptainer --silent build --sandbox own {containers.folder}\n"
         "apptainer --silent exec --writable --no-home --pwd / own mkdir /made; ls -d own/made",
+        f"cp -r {containers.folder} by-hand; image=by-hand\n"
+        f"{apptainer(containers, '-w --no-home --pwd /', '$image')} mkdir /made; ls -d by-hand/made",
         f"srun {pyxis(containers.sqsh)} sh -c 'id -u; exit 4'; echo $?",
     ]
 
