@@ -27,6 +27,7 @@ def start_in(folder: Path) -> ContainerRoot:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text("image")
         os.utime(folder / name, (1, 1))
+    os.utime(folder / "opt/tool", (1, 1))
     time.sleep(0.02)
     folder.with_suffix(".start").touch()
     root = ContainerRoot(os.getpid())
@@ -78,3 +79,5 @@ def test_a_renamed_folder_of_the_image_is_refused(tmp_path):
     (tmp_path / "old/opt/tool").rename(tmp_path / "old/opt/moved")
     with pytest.raises(OSError, match=r"the image lacks this folder.*/opt/moved"):
         to_write(start_in(tmp_path / "new"), changes(old))
+    # The job starts from the top in this container.
+    assert (tmp_path / "new/opt/tool/file").read_text() == "image"
