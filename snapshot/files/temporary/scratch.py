@@ -110,11 +110,15 @@ class ScratchSearch:
         def order(path: str) -> tuple[bool, str]:
             return not any(is_within(inner, path) for inner in named), path
 
+        batch_scripts = [path for path in self._held if basename(path) == "slurm_script"]
         chosen: list[str] = []
         for path in sorted(candidates, key=order):
             if path == "/" or f"{path}/".startswith(KERNEL_FS_PREFIXES) or self._is_covered(path):
                 continue
             if is_within(variables.get("HOME", "/"), path):
+                continue
+            # Slurm's spool folder is named after the job too, but the next node makes its own.
+            if any(is_within(script, path) for script in batch_scripts):
                 continue
             if any(is_within(path, outer) for outer in chosen):
                 continue
