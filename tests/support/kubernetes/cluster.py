@@ -1,4 +1,4 @@
-"""A real Kubernetes on this machine: a control plane, and nodes with a kubelet and containerd each.
+"""A real Kubernetes on this machine: a control plane with CoreDNS, and nodes with a kubelet and containerd.
 
 It lives in namespaces and cgroups of its own (control.sh, node.sh), and ends with its first process.
 """
@@ -32,11 +32,31 @@ _CGROUPS = Path("/sys/fs/cgroup")
 _DAEMONS = "daemons"
 """A node's own processes are in this child of its cgroup: in version 2, a parent of groups can have none."""
 _CONTAINERD = """
-version = 2
-[plugins."io.containerd.grpc.v1.cri"]
-sandbox_image = "{pause}"
+version = 3
+disabled_plugins = ["io.containerd.nri.v1.nri"]
+[plugins."io.containerd.cri.v1.images"]
+pinned_images = {{sandbox = "{pause}"}}
+[plugins."io.containerd.cri.v1.runtime"]
 restrict_oom_score_adj = true  # root may lack CAP_SYS_RESOURCE
-cni = {{bin_dir = "/usr/lib/cni", conf_dir = "{folder}/cni"}}
+cni = {{bin_dirs = ["/usr/lib/cni"], conf_dir = "{folder}/cni"}}
+"""
+_DNS_ADDRESS = "10.93.0.10"
+# As kubeadm's, but it forwards nothing: a name outside the cluster does not exist.
+_COREFILE = f"""
+cluster.local:53 in-addr.arpa:53 {{
+    bind {_DNS_ADDRESS}
+    kubernetes cluster.local in-addr.arpa {{
+        kubeconfig kubeconfig test
+        ttl 30
+    }}
+    cache 30
+}}
+.:53 {{
+    bind {_DNS_ADDRESS}
+    template ANY ANY {{
+        rcode NXDOMAIN
+    }}
+}}
 """
 _KUBELET = {
     "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -48,6 +68,8 @@ _KUBELET = {
     "oomScoreAdj": 0,
     "failSwapOn": False,
     "resolvConf": "",
+    "clusterDNS": [_DNS_ADDRESS],
+    "clusterDomain": "cluster.local",
     "volumePluginDir": "/var/lib/kubelet/volume-plugins",
     "evictionHard": {"memory.available": "1Mi"},
     "imageGCHighThresholdPercent": 100,
@@ -204,6 +226,7 @@ def _configure(folder: Path) -> None:
         "current-context": "test",
     }
     (folder / "kubeconfig").write_text(json.dumps(config))
+    (folder / "Corefile").write_text(_COREFILE)
     for number, name in enumerate(NODES, 1):
         node = folder / name
         (node / "cni").mkdir(parents=True)
@@ -219,7 +242,7 @@ def _configure(folder: Path) -> None:
 @contextmanager
 def running(folder: Path, admission_policies: bool = False) -> Iterator[Kubernetes]:
     """Start a cluster whose nodes have the archives in `folder`/images. Its logs stay in `folder`."""
-    assert PROGRAMS.exists(), "run scripts/kubernetes, which installs Kubernetes"
+    assert (PROGRAMS / "containerd").exists(), "run scripts/kubernetes, which installs Kubernetes"
     _configure(folder)
     cluster, cgroups = Kubernetes(folder), []
     for node in NODES:

@@ -24,6 +24,8 @@ until kubectl get --raw /readyz &>/dev/null; do sleep 2; done
 common=(--kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0)
 kube-controller-manager "${common[@]}" --root-ca-file pki/ca.pem --node-monitor-grace-period 10m &>controllers.log &
 kube-scheduler "${common[@]}" &>scheduler.log &
+ip address add 10.93.0.10/32 dev switch
+coredns &>coredns.log &
 
 # boot NUMBER NODES: run a node until it is killed.
 boot() {

@@ -43,7 +43,7 @@ policies:
     selector: {scheduler: kubernetes}
     triggers: [on_drain]
 """
-# The cluster has no DNS, so rank 0 leaves its address in a file.
+# Rank 0 leaves its address in a file, so that the same script serves every kind of owner.
 _TRAIN = f"""
 export RANK=${{RANK:-${{LWS_WORKER_INDEX:-${{JOB_COMPLETION_INDEX:-0}}}}}} MASTER_PORT=29500
 echo begun

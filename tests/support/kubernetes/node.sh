@@ -6,7 +6,7 @@ hostname "n$1"
 ip link set lo up
 ip address add "10.91.0.$1/24" dev eth0
 ip link set eth0 up
-ip route add 10.93.0.1 via 10.91.0.254
+ip route add 10.93.0.0/24 via 10.91.0.254
 for other in $(seq "$2"); do
     [ "$other" = "$1" ] || ip route add "10.92.$other.0/24" via "10.91.0.$other"
 done

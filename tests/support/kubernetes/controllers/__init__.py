@@ -1,7 +1,7 @@
 """Stand-ins for the controllers of JobSet, PyTorchJob, TrainJob and LeaderWorkerSet.
 
 Neither Debian nor conda-forge has the real ones. Each module names the release that it follows, and what it
-leaves out. None validates its objects, records Events, or makes Services: the test cluster has no DNS.
+leaves out. None validates its objects or records Events.
 """
 
 from __future__ import annotations

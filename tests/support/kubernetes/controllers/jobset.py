@@ -1,7 +1,7 @@
 """Makes and replaces the Jobs of a JobSet, following JobSet v0.10.1.
 
 It never looks at a pod: Kubernetes' own controller decides what an eviction costs a Job.
-Left out: successPolicy, startupPolicy, network, coordinator, placement, and changes of the templates.
+Left out: successPolicy, startupPolicy, options of network, coordinator, placement, and changed templates.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from tests.support.kubernetes.controllers.objects import (
     child_of,
     conditions,
     digest,
+    headless_service,
     set_condition,
 )
 
@@ -103,9 +104,12 @@ def _is_met(dependency: Any, jobset: Any, current: list[Any]) -> bool:
 
 
 def _create_missing(client: WatchingClient, jobset: Any, current: list[Any]) -> None:
+    own_name = jobset["metadata"]["name"]
+    if not client.children(jobset, "Service"):
+        client.create(headless_service(jobset, own_name, {f"{_PREFIX}jobset-name": own_name}))
     taken = client.children(jobset, "Job")
     for entry, index in _places(jobset):
-        name = f"{jobset['metadata']['name']}-{entry['name']}-{index}"
+        name = f"{own_name}-{entry['name']}-{index}"
         may_start = all(_is_met(dependency, jobset, current) for dependency in entry.get("dependsOn", []))
         if may_start and name not in taken:
             client.create(_job(jobset, name, entry, index))

@@ -12,7 +12,7 @@ CUSTOM = {
     "ClusterTrainingRuntime": "trainer.kubeflow.org/v1alpha1",
     "LeaderWorkerSet": "leaderworkerset.x-k8s.io/v1",
 }
-API_VERSIONS = {"Pod": "v1", "Job": "batch/v1", "StatefulSet": "apps/v1", **CUSTOM}
+API_VERSIONS = {"Pod": "v1", "Service": "v1", "Job": "batch/v1", "StatefulSet": "apps/v1", **CUSTOM}
 
 _REPLICATED_JOB = {
     "replicas": 1,

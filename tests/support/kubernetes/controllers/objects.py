@@ -32,6 +32,13 @@ def child_of(owner: Any, kind: str, name: str, template: Any) -> dict[str, Any]:
     return child
 
 
+def headless_service(owner: Any, name: str, selector: dict[str, Any]) -> dict[str, Any]:
+    """The Service by which the cluster's DNS knows the selected pods, also before they are ready."""
+    labels = {key: str(value) for key, value in selector.items()}
+    spec = {"clusterIP": "None", "selector": labels, "publishNotReadyAddresses": True}
+    return child_of(owner, "Service", name, {"spec": spec})
+
+
 def add_metadata(target: Any, field: str, values: dict[str, Any], prefix: str = "") -> None:
     """Add `values` to the field `labels` or `annotations`, with `prefix` before each key."""
     entries = target.setdefault("metadata", {}).setdefault(field, {})

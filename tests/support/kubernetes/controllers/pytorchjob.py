@@ -16,6 +16,7 @@ from tests.support.kubernetes.controllers.objects import (
     conditions,
     container_restarts,
     env_entries,
+    headless_service,
     is_terminating,
     set_condition,
 )
@@ -123,6 +124,9 @@ def _create_missing(client: WatchingClient, job: Any) -> None:
     for role, size in _sizes(job).items():
         for index in range(size):
             name = f"{job['metadata']['name']}-{role.lower()}-{index}"
+            if name not in client.children(job, "Service"):
+                labels = _pod(job, name, role, index)["metadata"]["labels"]
+                client.create(headless_service(job, name, labels))
             if name not in taken:
                 client.create(_pod(job, name, role, index))
 
