@@ -62,7 +62,8 @@ static const char help[] =
 	"  75   the job was saved and ended: start the container again\n"
 	"  127  CMD could not be executed\n";
 
-enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, GRACE, WAIT, SOCKET, IO_URING, STAY, POD, ENTRY_POINT, VERSION, HELP = 'h' };
+enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, GRACE, WAIT, SOCKET, IO_URING, STAY, PROOF, POD, ENTRY_POINT, VERSION,
+       HELP = 'h' };
 
 static const struct option known[] = {
 	{ "job-id", required_argument, NULL, JOB_ID },
@@ -76,7 +77,7 @@ static const struct option known[] = {
 	{ "keep-communicators", no_argument, NULL, FOR_AGENT },
 	{ "same-step", no_argument, NULL, FOR_AGENT },
 	{ "mirror", required_argument, NULL, FOR_AGENT },
-	{ "require-proof", no_argument, NULL, FOR_AGENT },
+	{ "require-proof", no_argument, NULL, PROOF },
 	{ "lease", required_argument, NULL, FOR_AGENT },
 	{ "hide-gap", required_argument, NULL, FOR_AGENT },
 	{ "on-signal", required_argument, NULL, ON_SIGNAL },
@@ -180,6 +181,8 @@ void cw_read_options(struct options *o, int argc, char **argv)
 		o->pod |= found == POD;
 		o->needs_entry_point |= found == ENTRY_POINT;
 		o->stay |= found == STAY;
+		/* Admission uses this option and no new one, since a node's cw-standby may be of an older release. */
+		o->needs_drivers_word |= found == PROOF;
 		named |= found == JOB_ID;
 		if (!cw_add_field(o, known[index].name, known[index].has_arg ? optarg : ""))
 			wrong("the options exceed 16 KiB at --", known[index].name);

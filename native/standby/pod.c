@@ -1,7 +1,7 @@
 /* The questions of a wrapped pod to the node's driver, which decides for all pods of a run.
  *
- * Invariant: a first start waits for no agent, and no silence of the driver lasts for ever. The stop signal is
- * never held past the last limit that we were told, whoever dies or hangs.
+ * Invariant: a first start waits for no agent, and no silence of the driver lasts for ever, unless the command
+ * may run only once. The stop signal is never held past the last limit that we were told, whoever dies or hangs.
  */
 #define _GNU_SOURCE
 #include "pod.h"
@@ -30,6 +30,7 @@ static struct words variables;
 static struct {
 	enum pod_start answer;
 	int is_unasked; /* the command has started without an answer, and the driver does not know yet */
+	int has_run; /* a job has run in this container */
 	double began, heard, next;
 } start;
 static struct {
@@ -129,6 +130,8 @@ static void apply(struct options *o, const struct words *items)
 {
 	o->size = o->own_size;
 	o->stay = o->is_excused = 0;
+	if (start.has_run)
+		cw_add_field(o, "has-run", "");
 	clear(&variables);
 	for (size_t i = 0; i < items->count; i++) {
 		char *item = items->all[i];
@@ -140,7 +143,15 @@ static void apply(struct options *o, const struct words *items)
 		cw_add_field(o, name, item ?: "");
 		o->stay |= !strcmp(name, "stay");
 		o->is_excused |= !strcmp(name, "excused");
+		o->has_added_policy |= !strcmp(name, "added-policy");
 	}
+}
+
+void cw_pod_note_run(struct options *o)
+{
+	if (!start.has_run)
+		cw_add_field(o, "has-run", "");
+	start.has_run = 1;
 }
 
 enum pod_start cw_pod_start(struct options *o)
@@ -163,7 +174,7 @@ enum pod_start cw_pod_start(struct options *o)
 		return start.answer = answer;
 	}
 	/* A pod that belongs to a run has saved work, and only the driver can give that up for all ranks. */
-	if (o->size == o->own_size && cw_now() > start.heard + DRIVER_AWAY) {
+	if (o->size == o->own_size && !o->needs_drivers_word && cw_now() > start.heard + DRIVER_AWAY) {
 		cw_log("the node's driver does not say whether this job has a snapshot. The job starts unprotected");
 		start.answer = POD_PLAIN;
 		start.is_unasked = 1;

@@ -10,7 +10,7 @@ enum pod_start {
 	POD_PLAIN, /* start it, and leave the agent alone */
 	POD_EXEC, /* become it, because it must be pid 1 */
 	POD_RESUME, /* wait for the agent's restore */
-	POD_OVER, /* the owner has ended the run */
+	POD_OVER, /* the owner has ended the run, or allows no second start */
 };
 
 /* Complete the command from the image, if the pod has none. Returns 0 if that is to be tried again. */
@@ -21,6 +21,9 @@ void cw_pod_begin_wait(void);
 
 /* Return how the job starts, and give `o` the driver's options. Cheap to repeat: the driver sets the pace. */
 enum pod_start cw_pod_start(struct options *o);
+
+/* Note that a job has run in this container. The driver allows some jobs no second start. */
+void cw_pod_note_run(struct options *o);
 
 /* In the command's process: set the driver's variables. */
 void cw_pod_set_variables(void);

@@ -543,6 +543,10 @@ static int serve_pod(void)
 		int stays = restore_was_cut_off || ended_for_restore(returns);
 		if (moved)
 			return 0;
+		/* Our failure policy makes a Job wait for a deleted pod's exit, and take 0 for its success. Without that
+		 * policy, the Job would have counted the pod as failed. */
+		if (leaving && options.has_added_policy && !exit_code())
+			return 128 + SIGTERM;
 		/* Not 75: a PyTorchJob fails at a status below 128, and may take 0 for its success. But a handler that
 		 * has chosen a status above 1 may count on a podFailurePolicy that names it. */
 		if (leaving)
@@ -557,6 +561,7 @@ static int serve_pod(void)
 		}
 		if (has_run || known) {
 			failure = saved ? 0 : exit_code();
+			cw_pod_note_run(&options);
 			cw_pod_begin_wait();
 		}
 	}

@@ -23,6 +23,8 @@ struct options {
 	/* With --pod: */
 	int pod, needs_entry_point;
 	int is_excused; /* the run starts from the top, and its last failure is not to count */
+	int needs_drivers_word; /* the command may run only once, so it never starts without the driver's answer */
+	int has_added_policy; /* admission has given the pod's Job a failure policy */
 	double own_grace; /* the pod's terminationGracePeriodSeconds before --grace was added to it */
 	char driver_socket[PATH_MAX + 16];
 	size_t own_size; /* of the fields before the driver's */

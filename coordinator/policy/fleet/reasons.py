@@ -161,7 +161,8 @@ KUBERNETES_TEXTS = _COMMON_TEXTS | {
     "no-owner": ("nothing would make its pod again", "run it as a Job"),
     "no-retries": (
         "its owner would fail at an eviction, and not replace the pod",
-        "allow retries with `backoffLimit`, or add a `podFailurePolicy` that ignores DisruptionTarget",
+        "allow retries with `backoffLimit`, or a PyTorchJob's `restartPolicy`; or have the chart's "
+        "`ignoreDisruptions` set before you submit a Job with `restartPolicy: Never`",
     ),
     "other-owner": (
         "pods of this kind of owner can't be resumed",
@@ -171,7 +172,7 @@ KUBERNETES_TEXTS = _COMMON_TEXTS | {
         "its pods have no fixed ranks",
         "set `completionMode: Indexed`, with `parallelism` equal to `completions`",
     ),
-    "elastic": ("its number of pods may change", "make minReplicas and maxReplicas equal"),
+    "elastic": ("its number of pods has changed", "restart all its pods, and keep their number"),
     "several-containers": ("several containers of a pod have GPUs", "start their work from one container"),
     "other-gpus": ("its GPUs are AMD's, which can't be taken", "let it write checkpoints of its own"),
     "terminal": ("it has a terminal or an input", "leave out `tty` and `stdin`"),

@@ -70,7 +70,7 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
 
 
 def _stopped_kinds(facts: KubernetesFacts, listed: ListedRun, record: PodRunRecord | None) -> frozenset[str]:
-    is_wrapped_gpu_job = listed.gpus and record
+    is_wrapped_gpu_job = record and (listed.gpus or record.run.gpus)
     owner = f"kubernetes:{listed.run.namespace}"
     return stopped_kinds(facts.stopped_drivers if is_wrapped_gpu_job else (), owner)
 
@@ -96,6 +96,8 @@ def _objection(listed: ListedRun, record: PodRunRecord | None, *, is_taken: bool
         if listed.reason is None:
             return UnprotectedReason("not-adopted", "the record of its run was deleted")
         return None
+    if record and listed.run.is_elastic and listed.run.size != record.run.size:
+        return listed.reason or UnprotectedReason("elastic", f"from {record.run.size} to {listed.run.size}")
     return listed.reason or (record.reason if record else None)
 
 

@@ -53,6 +53,8 @@ class PodRun:
     template: str = ""
     """A digest of what the pods execute, which some owners let their users edit."""
     gpus: bool = False
+    is_elastic: bool = False
+    """Whether its owner may change its size, and its pods may go on training when one of them is lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,18 @@ class PodCensus:
     """The latest exit with an error of a training container that nobody has evicted."""
     replaced_at: float = 0
     """The latest creation of any pod."""
+    oldest_at: float | None = None
+    """The earliest creation of the pods that `created` counts."""
+
+
+@dataclass(frozen=True, slots=True)
+class FirstPods:
+    """Tells the first pods of a Job from those that replace them."""
+
+    job_start: str
+    """The Job's uid and `startTime`. A Job that is made again or is resumed has new first pods."""
+    created_until: float
+    """The latest creation of those pods, by the API server's clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +124,8 @@ class RunGeneration:
     census: PodCensus | None = None
     census_claimed_at: float = 0
     """When a rank last took on the task of listing the pods for `census`."""
+    waiting_since: float = 0
+    """When the latest unbroken series of censuses began, which is since when some pod has been waiting."""
     incomplete_at: float = 0
     """When the run last waited for Kubernetes. That time does not count towards `resume_wait`."""
     restoring_at: float = 0
@@ -214,6 +230,8 @@ class PodRunRecord:
     """No generation has had a higher number. It matters only if the present one's is lower."""
     gpu_variables: dict[str, str] = field(default_factory=dict)
     """They prepare all ranks for the GPU features that the first pod's node allows."""
+    first_pods: dict[str, FirstPods] = field(default_factory=dict)
+    """By the name of each of its Jobs that has no retries, but a failure policy that admission has added."""
     version: Literal[1] = 1
 
     @property

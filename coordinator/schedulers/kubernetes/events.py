@@ -29,6 +29,7 @@ class EventReason(StrEnum):
     SHORT_GRACE = "ShortGrace"
     UNPROTECTED = "Unprotected"
     STARTED_ANEW = "StartedAnew"
+    NOT_RESUMED = "NotResumed"
 
 
 _NORMAL = (EventReason.MIGRATED, EventReason.RESTORED, EventReason.PROTECTED)

@@ -10,7 +10,7 @@ import ctypes
 import errno
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import grpc
@@ -20,13 +20,17 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import DRIVER
 from cw_snapshot.coordinator.standby.driver import kubelet_subset_pb2 as kubelet
-from cw_snapshot.errors import UsageError
+from cw_snapshot.errors import CwError, UsageError
 
 _log = logging.getLogger(__name__)
 _MS_BIND = 4096
 _MNT_DETACH = 2
 _UMOUNT_NOFOLLOW = 8
-_THREADS = 4
+_THREADS = 32
+"""Each pod that is delayed holds one."""
+_LONGEST_CALL = 90
+"""In seconds. The kubelet ends a call after two minutes, and backs off after each call that has failed."""
+_DELAY_POLL = 3
 
 
 class StandbyVolume:
@@ -36,13 +40,16 @@ class StandbyVolume:
 
     :param source: a read-only mount of the folder. Its binds are read-only from the start; a later remount
         would not reach the node's mount namespace.
+    :param must_delay: says by a pod's namespace and name whether it is to wait. The kubelet starts none of a
+        pod's containers before it has all its volumes.
     """
 
-    def __init__(self, source: Path, node: str) -> None:
+    def __init__(self, source: Path, node: str, must_delay: Callable[[str, str], bool]) -> None:
         if not os.statvfs(source).f_flag & os.ST_RDONLY:
             raise UsageError(what=f"{source} is writable; --read-only-dir needs a read-only mount")
         self._source = source
         self._node = node
+        self._must_delay = must_delay
 
     def get_info(self, _request: bytes) -> bytes:
         return kubelet.PluginInfo(
@@ -65,10 +72,23 @@ class StandbyVolume:
         target = Path(volume.target_path)
         target.mkdir(exist_ok=True)
         if not target.samefile(self._source):
+            self._delay(volume.volume_context)
             check(
                 LIBC.mount(bytes(self._source), bytes(target), None, ctypes.c_ulong(_MS_BIND), None), "mount"
             )
         return b""
+
+    def _delay(self, context: Mapping[str, str]) -> None:
+        namespace = context.get("csi.storage.k8s.io/pod.namespace")
+        pod = context.get("csi.storage.k8s.io/pod.name")
+        if not (namespace and pod):  # the chart of release c2abaf65 does not ask the kubelet for them
+            return
+        deadline = runtime.monotonic() + _LONGEST_CALL
+        with dropping(CwError):  # a pod must start also while the API server is away
+            while self._must_delay(namespace, pod):
+                if runtime.monotonic() > deadline:
+                    raise BlockingIOError(errno.EAGAIN, "the pod waits until its job's evicted pod is saved")
+                runtime.sleep(_DELAY_POLL)
 
     def unpublish(self, request: bytes) -> bytes:
         target = Path(kubelet.NodeUnpublishVolumeRequest.FromString(request).target_path)

@@ -31,6 +31,8 @@ SIGNAL_COMES_WITHIN = 60
 """Seconds from a pod's deletion, through its preStop hook, until the take has begun."""
 CREATED_WITHIN = 30
 """Seconds in which a controller has made all pods of a small run."""
+ELASTIC_SECONDS = 300
+"""For how long the other pods of an elastic run may have trained without a lost one, and still go back."""
 _OWN_END = StartAnew(OutcomeCause.OWN_END, "a pod has finished or failed by itself")
 _PODS_A_SECOND = 10
 _SILENT_RESTORE = 6 * HEARTBEAT_SECONDS
@@ -51,7 +53,7 @@ class PodStart(StrEnum):
     RESUME = "resume"
     """Wait for the agent's restore."""
     OVER = "over"
-    """The run's owner has ended it."""
+    """The run's owner has ended it, or allows the command no second start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +96,11 @@ def with_census(record: PodRunRecord, census: PodCensus) -> PodRunRecord:
         generation = replace(generation, incomplete_at=census.at, failures=0)
     # Waiting pods ask all the time, so a long gap means that the API server was away. No restore can begin
     # without it.
-    if previous and census.at - previous.at > _SILENT_RESTORE + 2 * rest_seconds(record.run.size):
+    follows_gap = previous and census.at - previous.at > _SILENT_RESTORE + 2 * rest_seconds(record.run.size)
+    if follows_gap:
         generation = replace(generation, incomplete_at=census.at)
+    if follows_gap or previous is None:
+        generation = replace(generation, waiting_since=census.at)
     return replace(record, generation=generation)
 
 
@@ -172,7 +177,7 @@ def _facts_by_census(
     return RestartFacts(
         record.resume_wait,
         waited=census.at - could_resume_since,
-        objection=_objection_by_census(record, census, now),
+        objection=_objection_by_census(record, census, now) or _why_elastic_run_goes_on(record, census),
         has_snapshot=generation.may_have_snapshot,
         # A Job makes the next pod as soon as the old one is deleted, perhaps before the save has begun.
         save_is_due=generation.eviction != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN,
@@ -195,3 +200,17 @@ def _objection_by_census(record: PodRunRecord, census: PodCensus, now: float) ->
     if census.failed_at > excused_until and record.run.size == 1:  # one of several may only have lost a peer
         return _OWN_END
     return None
+
+
+def _why_elastic_run_goes_on(record: PodRunRecord, census: PodCensus) -> StartAnew | None:
+    """An elastic run's other pods may have regrouped while a new one waited for a node. A restore would
+    undo their work, so the new pod starts its command, and joins them as it would without us.
+    """
+    generation = record.generation
+    has_survivor = census.oldest_at is not None and census.oldest_at <= generation.since
+    if not (record.run.is_elastic and has_survivor):
+        return None
+    # The new pod was made when the old one was lost. A pod whose job has ended then has waited ever since.
+    if generation.waiting_since - census.replaced_at < ELASTIC_SECONDS:
+        return None
+    return StartAnew(OutcomeCause.CHANGED, "its other pods have trained on without this one")

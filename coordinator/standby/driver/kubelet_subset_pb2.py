@@ -24,13 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kubelet_subset.proto\x12\x13\x63w_snapshot.kubelet\"D\n\nPluginInfo\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1a\n\x12supported_versions\x18\x04 \x03(\t\">\n\x12RegistrationStatus\x12\x19\n\x11plugin_registered\x18\x01 \x01(\x08\x12\r\n\x05\x65rror\x18\x02 \x01(\t\"&\n\x13NodeGetInfoResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"A\n\x18NodePublishVolumeRequest\x12\x13\n\x0btarget_path\x18\x04 \x01(\t\x12\x10\n\x08readonly\x18\x06 \x01(\x08\"1\n\x1aNodeUnpublishVolumeRequest\x12\x13\n\x0btarget_path\x18\x02 \x01(\t\".\n\x16\x43ontainerStatusRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\"\x8d\x01\n\x17\x43ontainerStatusResponse\x12L\n\x06status\x18\x01 \x01(\x0b\x32<.cw_snapshot.kubelet.ContainerStatusResponse.ContainerStatus\x1a$\n\x0f\x43ontainerStatus\x12\x11\n\timage_ref\x18\t \x01(\t\"\x83\x01\n\x12ImageStatusRequest\x12@\n\x05image\x18\x01 \x01(\x0b\x32\x31.cw_snapshot.kubelet.ImageStatusRequest.ImageSpec\x12\x0f\n\x07verbose\x18\x02 \x01(\x08\x1a\x1a\n\tImageSpec\x12\r\n\x05image\x18\x01 \x01(\t\"\x84\x01\n\x13ImageStatusResponse\x12@\n\x04info\x18\x02 \x03(\x0b\x32\x32.cw_snapshot.kubelet.ImageStatusResponse.InfoEntry\x1a+\n\tInfoEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kubelet_subset.proto\x12\x13\x63w_snapshot.kubelet\"D\n\nPluginInfo\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1a\n\x12supported_versions\x18\x04 \x03(\t\">\n\x12RegistrationStatus\x12\x19\n\x11plugin_registered\x18\x01 \x01(\x08\x12\r\n\x05\x65rror\x18\x02 \x01(\t\"&\n\x13NodeGetInfoResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\xd1\x01\n\x18NodePublishVolumeRequest\x12\x13\n\x0btarget_path\x18\x04 \x01(\t\x12\x10\n\x08readonly\x18\x06 \x01(\x08\x12X\n\x0evolume_context\x18\x08 \x03(\x0b\x32@.cw_snapshot.kubelet.NodePublishVolumeRequest.VolumeContextEntry\x1a\x34\n\x12VolumeContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"1\n\x1aNodeUnpublishVolumeRequest\x12\x13\n\x0btarget_path\x18\x02 \x01(\t\".\n\x16\x43ontainerStatusRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\"\x8d\x01\n\x17\x43ontainerStatusResponse\x12L\n\x06status\x18\x01 \x01(\x0b\x32<.cw_snapshot.kubelet.ContainerStatusResponse.ContainerStatus\x1a$\n\x0f\x43ontainerStatus\x12\x11\n\timage_ref\x18\t \x01(\t\"\x83\x01\n\x12ImageStatusRequest\x12@\n\x05image\x18\x01 \x01(\x0b\x32\x31.cw_snapshot.kubelet.ImageStatusRequest.ImageSpec\x12\x0f\n\x07verbose\x18\x02 \x01(\x08\x1a\x1a\n\tImageSpec\x12\r\n\x05image\x18\x01 \x01(\t\"\x84\x01\n\x13ImageStatusResponse\x12@\n\x04info\x18\x02 \x03(\x0b\x32\x32.cw_snapshot.kubelet.ImageStatusResponse.InfoEntry\x1a+\n\tInfoEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kubelet_subset_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_NODEPUBLISHVOLUMEREQUEST_VOLUMECONTEXTENTRY']._loaded_options = None
+  _globals['_NODEPUBLISHVOLUMEREQUEST_VOLUMECONTEXTENTRY']._serialized_options = b'8\001'
   _globals['_IMAGESTATUSRESPONSE_INFOENTRY']._loaded_options = None
   _globals['_IMAGESTATUSRESPONSE_INFOENTRY']._serialized_options = b'8\001'
   _globals['_PLUGININFO']._serialized_start=45
@@ -39,22 +41,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REGISTRATIONSTATUS']._serialized_end=177
   _globals['_NODEGETINFORESPONSE']._serialized_start=179
   _globals['_NODEGETINFORESPONSE']._serialized_end=217
-  _globals['_NODEPUBLISHVOLUMEREQUEST']._serialized_start=219
-  _globals['_NODEPUBLISHVOLUMEREQUEST']._serialized_end=284
-  _globals['_NODEUNPUBLISHVOLUMEREQUEST']._serialized_start=286
-  _globals['_NODEUNPUBLISHVOLUMEREQUEST']._serialized_end=335
-  _globals['_CONTAINERSTATUSREQUEST']._serialized_start=337
-  _globals['_CONTAINERSTATUSREQUEST']._serialized_end=383
-  _globals['_CONTAINERSTATUSRESPONSE']._serialized_start=386
-  _globals['_CONTAINERSTATUSRESPONSE']._serialized_end=527
-  _globals['_CONTAINERSTATUSRESPONSE_CONTAINERSTATUS']._serialized_start=491
-  _globals['_CONTAINERSTATUSRESPONSE_CONTAINERSTATUS']._serialized_end=527
-  _globals['_IMAGESTATUSREQUEST']._serialized_start=530
-  _globals['_IMAGESTATUSREQUEST']._serialized_end=661
-  _globals['_IMAGESTATUSREQUEST_IMAGESPEC']._serialized_start=635
-  _globals['_IMAGESTATUSREQUEST_IMAGESPEC']._serialized_end=661
-  _globals['_IMAGESTATUSRESPONSE']._serialized_start=664
-  _globals['_IMAGESTATUSRESPONSE']._serialized_end=796
-  _globals['_IMAGESTATUSRESPONSE_INFOENTRY']._serialized_start=753
-  _globals['_IMAGESTATUSRESPONSE_INFOENTRY']._serialized_end=796
+  _globals['_NODEPUBLISHVOLUMEREQUEST']._serialized_start=220
+  _globals['_NODEPUBLISHVOLUMEREQUEST']._serialized_end=429
+  _globals['_NODEPUBLISHVOLUMEREQUEST_VOLUMECONTEXTENTRY']._serialized_start=377
+  _globals['_NODEPUBLISHVOLUMEREQUEST_VOLUMECONTEXTENTRY']._serialized_end=429
+  _globals['_NODEUNPUBLISHVOLUMEREQUEST']._serialized_start=431
+  _globals['_NODEUNPUBLISHVOLUMEREQUEST']._serialized_end=480
+  _globals['_CONTAINERSTATUSREQUEST']._serialized_start=482
+  _globals['_CONTAINERSTATUSREQUEST']._serialized_end=528
+  _globals['_CONTAINERSTATUSRESPONSE']._serialized_start=531
+  _globals['_CONTAINERSTATUSRESPONSE']._serialized_end=672
+  _globals['_CONTAINERSTATUSRESPONSE_CONTAINERSTATUS']._serialized_start=636
+  _globals['_CONTAINERSTATUSRESPONSE_CONTAINERSTATUS']._serialized_end=672
+  _globals['_IMAGESTATUSREQUEST']._serialized_start=675
+  _globals['_IMAGESTATUSREQUEST']._serialized_end=806
+  _globals['_IMAGESTATUSREQUEST_IMAGESPEC']._serialized_start=780
+  _globals['_IMAGESTATUSREQUEST_IMAGESPEC']._serialized_end=806
+  _globals['_IMAGESTATUSRESPONSE']._serialized_start=809
+  _globals['_IMAGESTATUSRESPONSE']._serialized_end=941
+  _globals['_IMAGESTATUSRESPONSE_INFOENTRY']._serialized_start=898
+  _globals['_IMAGESTATUSRESPONSE_INFOENTRY']._serialized_end=941
 # @@protoc_insertion_point(module_scope)

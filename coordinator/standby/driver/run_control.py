@@ -35,10 +35,11 @@ from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import retries
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.census import census_of
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.census import census_of, is_any_leaving
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import is_over, member_of
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import empty_dir_of_sidecar, labels_of
 from cw_snapshot.coordinator.standby.driver import decisions
+from cw_snapshot.coordinator.standby.driver.attempts import STATUS_SECONDS, PodAttempt, PodOfJob
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
 from cw_snapshot.coordinator.standby.driver.earlier_work import SavedWorkLookup
 from cw_snapshot.coordinator.standby.unchanged import stop_signal
@@ -62,6 +63,9 @@ class AskingPod:
     rank: int = 0
     withholds_exit: bool = True
     """False for a cw-standby of release c2abaf65."""
+    attempt: PodAttempt = field(default_factory=PodAttempt)
+    has_gpu_devices: bool = False
+    """The driver has seen a GPU's device file in the container."""
 
     @property
     def must_be_first_process(self) -> bool:
@@ -75,6 +79,7 @@ class PodStartOrder:
     rank: int = 0
     rest: float = 0
     """Without a record, the seconds until the pod is to ask again."""
+    attempt: PodAttempt = field(default_factory=PodAttempt)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,10 +117,28 @@ class PodRunControl:
             record = self.documents.find(pod.namespace, pod.run)
             if record is None or is_over(record.run, self._read):
                 # Uninstalling our Helm chart removes the records, although the run goes on.
-                return PodStartOrder(PodStart.PLAIN if self.is_uninstalled() else PodStart.OVER)
+                goes_on = pod.attempt.may_start and self.is_uninstalled()
+                return PodStartOrder(PodStart.PLAIN if goes_on else PodStart.OVER, attempt=pod.attempt)
             return self._decide(pod, record, pod.rank, began)
         order = self._join(pod, waited)
-        return self._decide(pod, order.record, order.rank, began) if order.record else order
+        if order.record is None:
+            return order
+        return self._decide(replace(pod, attempt=order.attempt), order.record, order.rank, began)
+
+    def must_delay_init_containers(self, namespace: str, name: str) -> bool:
+        """Return whether a new pod has init containers, and a pod of its run may still be being saved.
+
+        A Job makes the next pod as soon as the old one is deleted. Its init containers could then delete or
+        rewrite the files of a job that is in the middle of its save.
+        """
+        pod_object = self._read(pod_path(namespace, name))
+        if _is_deleted(pod_object) or not pod_object["spec"].get("initContainers"):
+            return False
+        run = member_of(pod_object, self._read).run
+        record = self.documents.find(namespace, run.name)
+        if record is None or record.generation.state != "adopted":
+            return False
+        return is_any_leaving(self._selected(pod_path(namespace), run), runtime.time())
 
     def stop(self, pod: AskingPod, signal: PodSignal) -> PodSignalOrder:
         """Add a pod's stop signal to its run's save, and tell the pod what to do with it."""
@@ -147,8 +170,12 @@ class PodRunControl:
             return False
         if record.generation.eviction or stopped_pod is None:
             return True
+        member = member_of(stopped_pod, read)
+        # An elastic job that is scaled down gets no pod again, and its other pods go on.
+        if member.run.is_elastic and member.run.size != record.run.size:
+            return False
         # Our exit status after a save would fail the owner, which a handler's 0 completes.
-        no_retry = member_of(stopped_pod, read).no_retry
+        no_retry = member.no_retry
         return not (no_retry and no_retry.is_happening)
 
     def _node_labels(self, pod_object: Any) -> dict[str, str]:
@@ -210,19 +237,24 @@ class PodRunControl:
             return PodStartOrder(PodStart.WAIT)
         read = cache(self._read)
         member = member_of(pod_object, read)
-        run = member.run
-        if member.reason or is_over(run, read):
+        if member.reason:
             return PodStartOrder(PodStart.PLAIN)
-        if self._old_pod_still_runs(run):
+        run = replace(member.run, gpus=member.run.gpus or pod.has_gpu_devices)
+        of_job = PodOfJob.read(pod_object, read)
+        if is_over(run, read):
+            return PodStartOrder(PodStart.OVER if of_job.job else PodStart.PLAIN)
+        awaits_status = of_job.is_status_behind and waited < STATUS_SECONDS
+        if awaits_status or self._old_pod_still_runs(run):
             return PodStartOrder(PodStart.WAIT)
         namespace = partial(read, f"/api/v1/namespaces/{runs_namespace(self.namespace)}")
-        pods = partial(self._selected, pod_path(run.namespace), run)
+        pods = cache(partial(self._selected, pod_path(run.namespace), run))
         earlier = SavedWorkLookup(self.documents, run, read(run.owner_path), namespace, pods)
         if earlier.must_wait(waited):
             return PodStartOrder(PodStart.WAIT, rest=earlier.rest_seconds)
 
         def join_record(stored: PodRunRecord | None) -> PodRunRecord:
-            if stored and stored.run.template == run.template:
+            is_same = stored is not None and stored.run.template == run.template
+            if stored and is_same and not _has_found_gpus(stored, run):
                 return stored
             no_retries = retries.why_left_alone(member.no_retry, read(run.owner_path))
             new_record = (
@@ -230,13 +262,21 @@ class PodRunControl:
             )
             if stored is None:
                 return replace(new_record, generation=RunGeneration(since=runtime.time(), old_wrappers=()))
-            ended = stored.anew(runtime.time(), "its size, image, command or variables were changed")
-            return replace(new_record, generation=ended.generation, abandoned=ended.abandoned)
+            if not is_same:
+                stored = stored.anew(runtime.time(), "its size, image, command or variables were changed")
+            return replace(
+                new_record,
+                generation=stored.generation,
+                abandoned=stored.abandoned,
+                first_pods=stored.first_pods,
+            )
 
-        record = self.documents.change(
-            run.namespace, run.name, lambda stored: earlier.applied_to(join_record(stored), is_new=not stored)
-        )
-        return PodStartOrder(PodStart.WAIT, record, member.rank)
+        def edit(stored: PodRunRecord | None) -> PodRunRecord:
+            return of_job.with_first_pods(earlier.applied_to(join_record(stored), is_new=not stored), pods)
+
+        record = self.documents.change(run.namespace, run.name, edit)
+        assert record is not None
+        return PodStartOrder(PodStart.WAIT, record, member.rank, attempt=of_job.attempt(record))
 
     def _old_pod_still_runs(self, run: PodRun) -> bool:
         """Return whether an edited run has an evicted pod left. Since we have held that pod's signal, its
@@ -283,12 +323,23 @@ class PodRunControl:
         stored = self.documents.change(pod.namespace, record.run.name, apply_decision)
         if stored is None:
             return PodStartOrder(PodStart.WAIT)
+        if answer in (PodStart.RUN, PodStart.PLAIN) and not pod.attempt.may_start:
+            self._report_failure(pod, stored)
+            return PodStartOrder(PodStart.OVER)
         if is_anew and stored.generation.why_anew:
             why = stored.generation.why_anew
             text = f"{stored.run.title} starts from the beginning: {why}. {way_back.advice(stored)}"
             _log.warning("namespace %s: %s", pod.namespace, text)
             post_event(self.api, pod.namespace, pod.name, EventReason.STARTED_ANEW, text)
-        return PodStartOrder(answer, stored, rank)
+        return PodStartOrder(answer, stored, rank, attempt=pod.attempt)
+
+    def _report_failure(self, pod: AskingPod, record: PodRunRecord) -> None:
+        why = record.generation.why_anew or "it has no snapshot"
+        if record.reason:
+            why = f"it is not protected ({record.reason.code})"
+        text = f"{record.run.title} can't be resumed: {why}. Its Job allows no retry, so this pod fails."
+        _log.warning("namespace %s: %s", pod.namespace, text)
+        post_event(self.api, pod.namespace, pod.name, EventReason.NOT_RESUMED, text)
 
     def _census(self, record: PodRunRecord) -> PodCensus | None:
         """List the run's pods, unless another pod's driver has just begun to."""
@@ -318,6 +369,11 @@ class PodRunControl:
             path, lambda listing: list(listing["items"]), cached=False, labelSelector=run.selector
         )
         return objects or []
+
+
+def _has_found_gpus(stored: PodRunRecord, run: PodRun) -> bool:
+    """Return whether a pod has GPUs under an unknown name, while the run's first pod had none."""
+    return run.gpus and not stored.run.gpus and stored.generation.state == "starting"
 
 
 def _is_deleted(api_object: Any) -> bool:

@@ -23,11 +23,12 @@ import re
 import signal
 import socket
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, plan_launch
 from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
@@ -38,6 +39,7 @@ from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.records.jobs.standbys import builds_registry, process_key
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.standby.driver.attempts import PodAttempt
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart, rest_seconds
 from cw_snapshot.coordinator.standby.driver.entry_point import entry_point_of
 from cw_snapshot.coordinator.standby.driver.run_control import AskingPod, PodRunControl, PodStartOrder
@@ -58,6 +60,7 @@ MOST_OF_CONTAINER = 4
 """How many questions of one container are served at once."""
 _HEAD = re.compile(r"1 (command|start|term|exit|ended|no-agent|started) ([0-9]{1,9})")
 _USUAL_SAVE_SECONDS = 300
+_GPU_DEVICES = tuple(f"nvidia{minor}" for minor in range(32))
 _PIECE_BYTES = MAX_MESSAGE_BYTES - len("item ")
 
 
@@ -92,6 +95,7 @@ def parse_question(message: bytes, namespace: str, pod: str) -> DriverQuestion:
         job=shorten_id(f"{namespace}.{options.get('job-id', '')}"),
         rank=int(rank),
         withholds_exit="withholds-exit" in options,
+        attempt=PodAttempt.from_options(options),
     )
     kind, number = head.groups()
     save_seconds = re.fullmatch("([0-9]{1,9})s", options.get("grace", ""))
@@ -148,7 +152,9 @@ class PodDriver:
     def _answer(self, question: DriverQuestion, pid: int, standby: str) -> tuple[str, list[str]]:
         pod = question.pod
         if question.kind == "start":
-            return self._start(question, self.control.start(pod, question.number), pid)
+            order = self.control.start(replace(pod, has_gpu_devices=_has_gpu_devices(pid)), question.number)
+            answer, items = self._start(question, order, pid)
+            return answer, items + order.attempt.options()
         if question.kind == "term":
             return self._term(question, standby), []
         if question.kind == "exit":
@@ -185,7 +191,8 @@ class PodDriver:
         record = order.record
         if order.answer is not PodStart.WAIT and not pod.run:
             _log.info("pod %s/%s: %s %s", pod.namespace, pod.name, order.answer, record.job if record else "")
-        if order.answer is PodStart.PLAIN or pod.must_be_first_process:
+        has_no_wrapper = pod.must_be_first_process and order.answer in (PodStart.RUN, PodStart.RESUME)
+        if order.answer is PodStart.PLAIN or has_no_wrapper:
             return _unprotected_start(pod), []
         if record is None:
             return f"{order.answer} {order.rest}" if order.rest else order.answer, []
@@ -213,6 +220,15 @@ class PodDriver:
         return apply_plan(plan_launch(options, environment), options.labels, mounted)
 
 
+def _has_gpu_devices(pid: int) -> bool:
+    """Return whether a container has NVIDIA's GPUs, whatever resource or runtime has given them to it."""
+    with dropping(OSError):
+        devices = procfs.PROC / f"{pid}/root/dev"
+        # The container may have made /dev a link, which we would follow on the node.
+        return not devices.is_symlink() and any(os.path.lexists(devices / name) for name in _GPU_DEVICES)
+    return False
+
+
 def _has_only_amd_gpus(pid: int) -> bool:
     """Admission leaves such pods alone, unless a claim hides the vendor. RCCL must not meet our library."""
     devices = procfs.PROC / f"{pid}/root/dev"
@@ -223,6 +239,8 @@ def _unprotected_start(pod: AskingPod) -> PodStart:
     """Return how a pod starts without protection. Only an init system replaces cw-standby. Other commands
     stay below it, so that it can end them after their own grace period.
     """
+    if not pod.attempt.may_start:
+        return PodStart.OVER
     return PodStart.EXEC if pod.must_be_first_process else PodStart.PLAIN
 
 

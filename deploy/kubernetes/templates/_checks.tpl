@@ -3,7 +3,7 @@
   {{- $required := dict "image" "string" "healing" "bool" "leastPrivilege" "bool" "selinux" "bool" }}
   {{- /* `helm upgrade --reuse-values` from an older chart leaves these out. */}}
   {{- $optional := dict
-    "protect" "bool" "admission" "string" "kubeletFolder" "string"
+    "protect" "bool" "ignoreDisruptions" "bool" "admission" "string" "kubeletFolder" "string"
     "requireDeathProof" "bool" "gpu" "bool" "runtimeClassName" "string"
     "imagePullSecrets" "list" "imagePullPolicy" "string"
     "serviceAccount" "map" "podAnnotations" "map" "podLabels" "map" "tolerations" "list" "affinity" "map"

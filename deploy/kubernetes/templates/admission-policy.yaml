@@ -19,45 +19,11 @@ spec:
           o.apiVersion + '/' + o.kind in ['batch/v1/Job', 'kubeflow.org/v1/PyTorchJob'] ||
           o.apiVersion + '/' + o.kind == 'apps/v1/StatefulSet' &&
             'leaderworkerset.sigs.k8s.io/name' in object.metadata.?labels.orValue({})))
-    - name: has-not-opted-out
-      expression: >-
-        !(object.metadata.?labels[?'cw-snapshot/protect'].orValue('').lowerAscii() in ['false', 'off', 'no', '0', 'disabled'])
-    - name: has-no-wrapper-of-its-own
-      expression: >-
-        !object.spec.?volumes.orValue([]).exists(v,
-          v.name in ['cws', 'cw-snapshot'] || v.?persistentVolumeClaim.claimName.orValue('') == 'cws') &&
-        !object.spec.containers.exists(c,
-          (c.?command.orValue([]) + c.?args.orValue([])).exists(word, word.matches('cw-standby|resume-or-run')))
-    - name: is-in-no-foreign-sandbox
-      expression: >-
-        object.spec.?os.name.orValue('') != 'windows' &&
-        object.spec.?nodeSelector[?'kubernetes.io/os'].orValue('') != 'windows' &&
-        !object.spec.?hostPID.orValue(false) && object.spec.?hostUsers.orValue(true) &&
-        object.spec.?runtimeClassName.orValue('runc').matches('^(nvidia.*|amd|runc|crun)$')
+    {{- include "wrapping-conditions" "object" }}
   variables:
-    - name: with_gpus
-      expression: >-
-        object.spec.containers.filter(c, size(c.?resources.?claims.orValue([])) > 0 ||
-          c.?resources.?limits.orValue({}).exists(name,
-            name.matches('^(nvidia|amd)[.]com/(gpu|mig)') && c.resources.limits[name] != '0')).map(c, c.name)
-    # Each sign of the training container outweighs all later ones.
-    - name: signs
-      expression: >-
-        object.spec.containers.map(c,
-          (c.name in variables.with_gpus ? 8e14 : 0.0) +
-          (c.name in ['pytorch', 'node', 'trainer', 'train', 'training'] ? 4e14 : 0.0) +
-          (c.name == object.metadata.?annotations[?'kubectl.kubernetes.io/default-container'].orValue('') ? 2e14 : 0.0) +
-          (c.name.matches('proxy|sidecar|exporter|fluent|vault|logger|tensorboard') ? 0.0 : 1e14) +
-          quantity(c.?resources.?requests.?memory.orValue('0')).asApproximateFloat())
-    - {name: index, expression: "variables.signs.indexOf(variables.signs.max())"}
-    - {name: main, expression: "object.spec.containers[variables.index]"}
+    {{- include "wrapping-variables" "object" }}
     - {name: path, expression: "'/spec/containers/' + string(variables.index)"}
     - {name: grace, expression: "object.spec.?terminationGracePeriodSeconds.orValue(30)"}
-    - name: is_left_alone
-      expression: >-
-        size(variables.with_gpus) > 1 || variables.main.?tty.orValue(false) || variables.main.?stdin.orValue(false) ||
-        variables.main.?resources.?limits[?'amd.com/gpu'].orValue('0') != '0' ||
-        has(variables.main.livenessProbe) || has(variables.main.readinessProbe) || has(variables.main.startupProbe)
   # One mutation, so that a failure leaves no pod half wrapped.
   mutations:
     - patchType: JSONPatch
@@ -75,10 +41,67 @@ spec:
              name: 'cw-snapshot', mountPath: '/.cw-snapshot', readOnly: true}},
            JSONPatch{op: 'add', path: variables.path + '/command', value:
              ['/.cw-snapshot/pod/cw-standby', '--pod=' + string(variables.grace) + 's', '--grace={{ $save }}s'] +
+             (object.metadata.?annotations[?'cw-snapshot/added-failure-policy'].orValue('') == 'no-retries' ?
+               ['--require-proof'] : []) +
              (has(variables.main.command) ? ['--'] + variables.main.command : ['--entry-point', '--'])}]
 ---
 apiVersion: {{ $api }}
 kind: MutatingAdmissionPolicyBinding
 metadata: {name: cw-snapshot-protect}
 spec: {policyName: cw-snapshot-protect}
+{{- if .Values.ignoreDisruptions }}
+---
+# Lets an eviction cost a Job no retry. failure_policy.py has the same rules with their reasons.
+apiVersion: {{ $api }}
+kind: MutatingAdmissionPolicy
+metadata: {name: cw-snapshot-disruptions}
+spec:
+  failurePolicy: Ignore
+  reinvocationPolicy: Never
+  matchConstraints:
+    namespaceSelector: {matchLabels: {cw-snapshot/protect: "true"}}
+    resourceRules: [{apiGroups: [batch], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [jobs]}]
+  matchConditions:
+    - {name: can-have-a-policy, expression: "object.spec.template.spec.?restartPolicy.orValue('') == 'Never'"}
+    {{- include "wrapping-conditions" "object.spec.template" }}
+  variables:
+    {{- include "wrapping-variables" "object.spec.template" }}
+    - name: pods
+      expression: >-
+        object.spec.?completions.orValue(0) > 0 ? object.spec.completions : object.spec.?parallelism.orValue(1)
+    - name: has_known_ranks
+      expression: >-
+        !object.metadata.?ownerReferences.orValue([]).exists(o, o.?controller.orValue(false) && o.kind in ['RayJob', 'MPIJob']) &&
+        (variables.pods <= 1 || object.spec.?completionMode.orValue('') == 'Indexed' && variables.pods <= 4096)
+    - name: gets_policy
+      expression: >-
+        request.operation == 'CREATE' && !has(object.spec.podFailurePolicy) &&
+        variables.has_known_ranks && !variables.is_left_alone
+    - name: keeps_policy
+      expression: >-
+        request.operation == 'UPDATE' && has(object.spec.podFailurePolicy) &&
+        'cw-snapshot/added-failure-policy' in object.spec.template.metadata.?annotations.orValue({})
+    - name: mark
+      expression: >-
+        object.spec.?backoffLimitPerIndex.or(object.spec.?backoffLimit).orValue(6) == 0 ? 'no-retries' : 'has-retries'
+  mutations:
+    - patchType: JSONPatch
+      jsonPatch:
+        expression: >-
+          (variables.gets_policy || variables.keeps_policy ?
+            [JSONPatch{op: 'add', path: '/spec/podReplacementPolicy', value: 'Failed'}] : []) +
+          (variables.gets_policy && !has(object.spec.template.metadata.annotations) ?
+            [JSONPatch{op: 'add', path: '/spec/template/metadata/annotations', value: {}}] : []) +
+          (!variables.gets_policy ? [] : [
+            JSONPatch{op: 'add', path: '/spec/template/metadata/annotations/cw-snapshot~1added-failure-policy',
+              value: variables.mark},
+            JSONPatch{op: 'add', path: '/spec/podFailurePolicy', value: {'rules': [{'action': 'Ignore'}]}},
+            JSONPatch{op: 'add', path: '/spec/podFailurePolicy/rules/0/onPodConditions',
+              value: [{'type': 'DisruptionTarget', 'status': 'True'}]}])
+---
+apiVersion: {{ $api }}
+kind: MutatingAdmissionPolicyBinding
+metadata: {name: cw-snapshot-disruptions}
+spec: {policyName: cw-snapshot-disruptions}
+{{- end }}
 {{- end }}

@@ -5,7 +5,7 @@
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata: {name: cw-snapshot, {{ include "kept" . }}}
-spec: {attachRequired: false, fsGroupPolicy: None, volumeLifecycleModes: [Ephemeral]}
+spec: {attachRequired: false, fsGroupPolicy: None, podInfoOnMount: true, volumeLifecycleModes: [Ephemeral]}
 ---
 apiVersion: apps/v1
 kind: DaemonSet

@@ -17,7 +17,11 @@ webhooks:
     sideEffects: None
     admissionReviewVersions: [v1]
     namespaceSelector: {matchLabels: {cw-snapshot/protect: "true"}}
-    rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
+    rules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}
+      {{- if .Values.ignoreDisruptions }}
+      - {apiGroups: [batch], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [jobs]}
+      {{- end }}
     clientConfig:
       service: {name: webhook, namespace: cw-snapshot}
       caBundle: {{ index $tls "tls.crt" }}

@@ -59,10 +59,10 @@ def kubernetes_driver_command(
     from cw_snapshot.coordinator.standby.driver.service import PodDriver
 
     api = KubernetesApi.in_cluster()
-    volume = StandbyVolume(read_only_dir, node)
-    context.prepare_state_dir()
     documents = PodRunDocuments(KubernetesStore(api, runs_namespace(namespace)))
     control = PodRunControl(api, documents, namespace, partial(fleet_start.published, context.settings))
+    volume = StandbyVolume(read_only_dir, node, control.must_delay_init_containers)
+    context.prepare_state_dir()
     PodDriver(context.settings, control, node).serve(standby_dir)
     # Serve volumes last. A pod starts once it has its volume, and asks the service above whether to resume.
     server = serve_kubelet(volume, kubelet_dir)

@@ -1,4 +1,4 @@
-"""The admission policy and the webhook change every pod in the same way, on a real API server."""
+"""The admission policy and the webhook change every pod and Job in the same way, on a real API server."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.support.kubernetes.cluster import until
-from tests.support.kubernetes.random_pods import random_pod
+from tests.support.kubernetes.random_pods import random_job, random_pod
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
 
@@ -34,24 +34,35 @@ def test_policy_and_webhook_agree(site) -> None:
                 "metadata": {"name": name},
             }
         )
-    pods = {
-        "apiVersion": "v1",
-        "kind": "List",
-        "items": [random_pod(seed) for seed in range(200)],
-    }
 
-    def admitted(namespace):
-        shown = r'jsonpath={.metadata.labels} {.spec}{"\n"}'
-        words = ("create", "-n", namespace, "--dry-run=server", "-f", "-", "-o", shown)
-        return cluster.kubectl(*words, given=json.dumps(pods)).splitlines()
+    def admitted(namespace, make=random_pod):
+        shown = r"{.metadata.labels} {.spec}"
+        if make is random_job:  # its labels and its selector have its uid
+            shown = (
+                "{.spec.podFailurePolicy} {.spec.podReplacementPolicy} {.spec.template.metadata.annotations}"
+            )
+        objects = {"apiVersion": "v1", "kind": "List", "items": [make(seed) for seed in range(200)]}
+        words = ("create", "-n", namespace, "--dry-run=server", "-f", "-", "-o", rf'jsonpath={shown}{{"\n"}}')
+        return cluster.kubectl(*words, given=json.dumps(objects)).splitlines()
+
+    def count_added(jobs):
+        return sum("DisruptionTarget" in job for job in jobs)
 
     by_policy = admitted("admission")
     assert 50 < sum("cw-snapshot/wrapped" in pod for pod in by_policy) < 150
     assert not any("cw-snapshot/wrapped" in pod for pod in admitted("default"))
+    assert not count_added(admitted("admission", random_job))
     try:
-        site.install(admission="webhook")
+        site.install(ignoreDisruptions=True)
+        until("Jobs are changed", lambda: count_added(admitted("admission", random_job)))
+        jobs_by_policy = admitted("admission", random_job)
+        assert 20 < count_added(jobs_by_policy) < 150
+        assert not count_added(admitted("default", random_job))
+        site.install(admission="webhook", ignoreDisruptions=True)
         until("the policy is gone", lambda: not cluster.kubectl("get", "mutatingadmissionpolicies"))
         for ours, theirs in zip(admitted("admission"), by_policy, strict=True):
+            assert ours == theirs
+        for ours, theirs in zip(admitted("admission", random_job), jobs_by_policy, strict=True):
             assert ours == theirs
     finally:
         site.install()

@@ -197,16 +197,13 @@ def test_a_migration(labelled) -> None:
 
 
 def test_torchrun_under_a_train_job(labelled) -> None:
-    """The image gets torch from the node, so this namespace is not restricted. There is no DNS."""
+    """The image gets torch from the node, so this namespace is not restricted."""
     team = labelled()
-    team.cluster.kubectl("label", "namespace", team.name, "pod-security.kubernetes.io/enforce-")
+    team.allow_any_pod()
     train = f"{sys.executable} -m torch.distributed.run --nproc-per-node=1 "
     train += f"{images.CHECKOUT}/examples/train_ddp.py"
     script = f"""
-        [ $PET_NODE_RANK != 0 ] || echo $POD_IP >/data/master
-        until [ -s /data/master ]; do sleep 0.2; done
-        read PET_MASTER_ADDR </data/master
-        export GLOO_SOCKET_IFNAME=eth0 PET_LOCAL_ADDR=$POD_IP
+        export GLOO_SOCKET_IFNAME=eth0
         exec {train} --out /data --steps 200 --slow-while /data/slow"""
     template = team.template(2, script)
     volumes, mounts = host_folders(sorted({"/usr", sys.base_prefix, str(images.CHECKOUT)}))

@@ -1,4 +1,4 @@
-"""The test on real Kubernetes that every change must pass."""
+"""The tests on real Kubernetes that every change must pass."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from tests.support.kubernetes.disruptions import (
     assert_no_step_is_lost_or_repeated,
     assert_went_on_from_a_snapshot,
     dead,
+    evict,
     finish,
     preempt,
     start,
@@ -45,3 +46,26 @@ def test_an_unchanged_job_goes_on_after_a_preemption_and_a_nodes_death(labelled)
         assert uid_of(third[0]) == uid_of(second[0]), "the pod on the living node stays"
         finish(team, "job")
     assert_went_on_from_a_snapshot(team, 2)
+
+
+def test_a_job_without_retries_resumes_after_an_eviction_or_fails_as_it_would_have(site, labelled) -> None:
+    team, failing, observed = labelled(), labelled(), labelled("observed")
+    spec = {"backoffLimit": 0, "podReplacementPolicy": "TerminatingOrFailed"}
+    with site.ignoring_disruptions():
+        failing.submit("job", failing.template(script="exit 3"), **spec)
+        # It has the policy, but is never saved. Its handler's 0 must not complete it.
+        script = "trap 'exit 0' TERM; echo >>/data/starts; while :; do sleep 1; done"
+        observed.submit("job", observed.template(script=script), **spec)
+        (first,) = start(team, "job", 1, **spec)
+        observed.submit("job", observed.template(script=script), **spec)  # applying it again still works
+    observed.written("starts")
+    evict(observed, *observed.all_pods())
+    evict(team, first)
+    stepping(team, 1, [first])
+    finish(team, "job")
+    assert_no_step_is_lost_or_repeated(team, 1)
+    for tenant in (failing, observed):
+        tenant.kubectl("wait", "--for=condition=Failed", "job/llama", "--timeout=120s")
+    assert len(failing.all_pods()) == 1
+    assert (observed.data / "starts").read_text() == "\n"
+    assert "allows no retry" in observed.events("NotResumed")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import contextmanager
 
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import OUT_OF_SERVICE
@@ -59,6 +60,14 @@ def drain(team, pod):
     team.cluster.kubectl(
         "drain", node_of(pod), "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=120s"
     )
+
+
+def evict(team, pod):
+    """Do to one pod what a drain does, and leave its node open."""
+    name = pod["metadata"]["name"]
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+    path = f"/api/v1/namespaces/{team.name}/pods/{name}/eviction"
+    team.cluster.kubectl("create", "--raw", path, "-f", "-", given=json.dumps(eviction))
 
 
 def finish(team, kind):

@@ -33,6 +33,9 @@ policies:
     selector: {{scheduler: kubernetes, namespace: "impatient*"}}
     schedule: {{every: 1h, start_after: 1s}}
     resume_wait: {RESUME_WAIT}s
+  - name: eager
+    selector: {{scheduler: kubernetes, namespace: "eager*"}}
+    schedule: {{every: 1h, start_after: 1s}}
   - name: often
     selector: {{scheduler: kubernetes, namespace: "often*"}}
     schedule: {{every: 20s, start_after: 1s}}
@@ -110,6 +113,29 @@ class ChartSite:
             self.wait_until_whole()
 
     @contextmanager
+    def ignoring_disruptions(self) -> Iterator[None]:
+        """Set the chart's `ignoreDisruptions` during the block."""
+        self.install(ignoreDisruptions=True)
+        self.wait_for_job_admission(adds_policy=True)
+        try:
+            yield
+        finally:
+            self.install()
+            self.wait_for_job_admission(adds_policy=False)
+
+    def wait_for_job_admission(self, *, adds_policy: bool) -> None:
+        """The API server takes a moment to load a changed admission."""
+        labels = {"cw-snapshot/protect": "true"}
+        self.cluster.apply(
+            {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "dry", "labels": labels}}
+        )
+        words = ("create", "job", "a", "--image=a", "-n", "dry", "--dry-run=server", "-o", "json")
+        until(
+            "admission has changed",
+            lambda: ("DisruptionTarget" in self.cluster.kubectl(*words)) == adds_policy,
+        )
+
+    @contextmanager
     def repository_away(self) -> Iterator[None]:
         aside = self.repository.rename(self.repository.with_name("aside"))
         try:
@@ -129,6 +155,9 @@ class LabelledTenant(Tenant):
         super().__init__(site.cluster, name, only_data=True)
         self.site = site
         site.cluster.kubectl("label", "namespace", name, "cw-snapshot/protect=true")
+
+    def allow_any_pod(self) -> None:
+        self.cluster.kubectl("label", "namespace", self.name, "pod-security.kubernetes.io/enforce-")
 
     def template(self, pods: int = 1, script: str = "") -> Any:
         """A pod that knows nothing of us. It runs the cheap training, or else a shell script."""

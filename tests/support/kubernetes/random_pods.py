@@ -1,4 +1,4 @@
-"""Valid pods that differ in all that admission looks at."""
+"""Valid pods and Jobs that differ in all that admission looks at."""
 
 from __future__ import annotations
 
@@ -36,9 +36,44 @@ _OF_CONTAINER = [
 _RESOURCES = [
     *({"requests": {"memory": size}} for size in ("1Gi", "1G", "1500M", "2e9", "1.5Ti")),
     *({"limits": {name: 2}} for name in ("nvidia.com/gpu", "nvidia.com/mig-1g.5gb", "amd.com/gpu", "cpu")),
+    *({"limits": {name: 1}} for name in ("nvidia.com/a100", "nvidia.com/hostdev")),
     {"limits": {"nvidia.com/gpu": 0}},
     {"claims": [{"name": "gpus"}]},
 ]
+_INDEXED = {"completionMode": "Indexed", "completions": 2, "parallelism": 2}
+_OF_JOB = [
+    {},
+    {"backoffLimit": 0},
+    {"parallelism": 2},
+    {"completions": 3},
+    {"podReplacementPolicy": "TerminatingOrFailed"},
+    {
+        "podFailurePolicy": {
+            "rules": [{"action": "FailJob", "onExitCodes": {"operator": "In", "values": [3]}}]
+        }
+    },
+    _INDEXED,
+    _INDEXED | {"completions": 5000},
+    _INDEXED | {"backoffLimitPerIndex": 0},
+]
+
+
+def random_job(seed: int) -> dict[str, Any]:
+    draw = Random(seed)  # noqa: S311
+    pod = random_pod(seed)
+    spec = draw.choice(_OF_JOB)
+    may_restart = not spec.keys() & {"podFailurePolicy", "backoffLimitPerIndex"} and draw.random() < 0.2
+    template = {"spec": pod["spec"] | {"restartPolicy": "OnFailure" if may_restart else "Never"}}
+    if draw.random() < 0.7:
+        template["metadata"] = {field: pod["metadata"][field] for field in ("labels", "annotations")}
+    launcher = {"apiVersion": "ray.io/v1", "kind": "RayJob", "name": "a", "uid": "1", "controller": True}
+    metadata = {"name": "job", "ownerReferences": [launcher] if draw.random() < 0.1 else []}
+    return {
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": metadata,
+        "spec": spec | {"template": template},
+    }
 
 
 def random_pod(seed: int) -> dict[str, Any]:
@@ -57,7 +92,8 @@ def random_pod(seed: int) -> dict[str, Any]:
     api, kind = draw.choice(_OWNERS)
     owner = {"apiVersion": api, "kind": kind, "name": "a", "uid": "1", "controller": draw.random() < 0.95}
     default = {"kubectl.kubernetes.io/default-container": draw.choice(names)}
-    metadata = {"name": "pod", "labels": maybe(0.4, _LABELS), "annotations": maybe(0.2, [default])}
+    added = [{"cw-snapshot/added-failure-policy": mark} for mark in ("no-retries", "has-retries")]
+    metadata = {"name": "pod", "labels": maybe(0.4, _LABELS), "annotations": maybe(0.3, [default, *added])}
     spec = {
         "containers": containers,
         "automountServiceAccountToken": False,

@@ -69,16 +69,20 @@ class TableApi:
         spec = (owner["spec"] if owner else {}).get("template", TEMPLATE)["spec"] | {"nodeName": f"n{index}"}
         pod = self.add("v1", "Pod", name, spec, owner, **{"annotations": {INDEX: str(index)}} | metadata)
         pod["status"] = {"phase": "Running"}
-        for change in patch_for(pod, 300) if wrapped else ():
-            *parents, last = change["path"].split("/")[1:]
-            place = pod
-            for key in parents:
-                place = place[int(key) if key.isdigit() else key]
-            place[last] = change["value"]
+        apply_patch(pod, patch_for(pod, 300) if wrapped else [])
         return pod
 
     def remove(self, gone: Any) -> None:
         self.objects = {path: kept for path, kept in self.objects.items() if kept is not gone}
+
+
+def apply_patch(api_object: Any, patch: list[dict[str, Any]]) -> None:
+    for change in patch:
+        *parents, last = change["path"].split("/")[1:]
+        place = api_object
+        for key in parents:
+            place = place[int(key) if key.isdigit() else key]
+        place[last] = change["value"]
 
 
 def job_spec(size: int) -> dict[str, Any]:

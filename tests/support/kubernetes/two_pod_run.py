@@ -40,7 +40,7 @@ class TwoPodRun:
         order = self.control.start(self.asking[name], self.now - self.since.setdefault(name, self.now))
         if order.record and order.answer != "wait":
             self.asking[name] = AskingPod(
-                "team", name, (), order.record.run.name, order.record.job, order.rank
+                "team", name, (), order.record.run.name, order.record.job, order.rank, attempt=order.attempt
             )
         if order.answer == "run":
             del self.since[name]

@@ -38,15 +38,23 @@ def census_of(pods: Sequence[Any], jobs: Sequence[Any], now: float) -> PodCensus
         created=len(created),
         ready=sum(_should_be_ready(pod, now) for pod in created),
         has_finished_rank=any(map(_has_succeeded, jobs or pods)),
-        unwrapped_at=max((_created_at(pod) for pod in pods if not is_wrapped(pod)), default=0),
+        unwrapped_at=max((created_at(pod) for pod in pods if not is_wrapped(pod)), default=0),
         unwrapped=next(unwrapped_names, ""),
         evicted_at=max(map(_deleted_at, leaving), default=0),
         overdue_node=next(silent_nodes, ""),
         is_migrating=any(MIGRATING in labels_of(pod) for pod in created),
         out_of_memory_at=_last_exit(pods, "OOMKilled"),
         failed_at=_last_exit(filter(_is_undisturbed, pods), "Error"),
-        replaced_at=max(map(_created_at, pods), default=0),
+        replaced_at=max(map(created_at, pods), default=0),
+        oldest_at=min(map(created_at, created), default=now),
     )
+
+
+def is_any_leaving(pods: Iterable[Any], now: float) -> bool:
+    """Return whether a deleted pod still runs on a live node, within its grace period."""
+    deleted = (pod for pod in pods if "deletionTimestamp" in pod["metadata"])
+    running = (pod for pod in deleted if pod["status"]["phase"] == "Running" and not _is_on_silent_node(pod))
+    return any(now < _seconds(pod["metadata"]["deletionTimestamp"]) for pod in running)
 
 
 def _has_succeeded(pod_or_job: Any) -> bool:
@@ -66,7 +74,7 @@ def _should_be_ready(pod: Any, now: float) -> bool:
     return is_in_init and now - _seconds(status["startTime"]) > LONGEST_INIT
 
 
-def _created_at(pod: Any) -> float:
+def created_at(pod: Any) -> float:
     return _seconds(pod["metadata"]["creationTimestamp"])
 
 

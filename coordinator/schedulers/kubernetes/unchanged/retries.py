@@ -45,6 +45,11 @@ def why_left_alone(no_retry: NoRetry | None, owner: Any) -> UnprotectedReason | 
     return None if is_queued else no_retry.reason
 
 
+def allows_no_retry(job_spec: Any) -> bool:
+    """Return whether a Job's first counted failure ends it, or ends the failed index."""
+    return bool(job_spec.get("backoffLimitPerIndex", job_spec.get("backoffLimit")) == 0)
+
+
 def of_job(job: Any, pod: Any, pod_count: int) -> NoRetry | None:
     """:param pod_count: how many of the Job's pods belong to the run. A preemption may evict all at once."""
     no_retry, _ = _job_failure(job, pod, pod_count)

@@ -87,6 +87,14 @@ def is_over(run: PodRun, read: ReadOwner) -> bool:
     return bool(owner["metadata"].get("deletionTimestamp") or true_conditions(owner) & _END_CONDITIONS)
 
 
+def has_known_ranks(job: Any) -> bool:
+    """Return whether a Job's pods do its work themselves, and each of them has a fixed rank."""
+    if controller_of(job).get("kind") in _LAUNCHER_KINDS:
+        return False
+    count = pod_count(job["spec"])
+    return count <= 1 or (job["spec"].get("completionMode") == "Indexed" and count <= MOST_PODS)
+
+
 class _OwnerGoneError(Exception):
     pass
 
@@ -118,7 +126,7 @@ def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
         return _of_job_set(pod, job, owners)
     spec = job["spec"]
     selector = f"batch.kubernetes.io/job-name={job['metadata']['name']}"
-    run = _with_pods(run, _pod_count(spec), selector, [spec["template"]])
+    run = _with_pods(run, pod_count(spec), selector, [spec["template"]])
     if _has_independent_pods(spec):
         index = _index_of(pod)
         run = replace(_separate_run(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}")
@@ -142,7 +150,7 @@ def _of_job_set(pod: Any, job: Any, owners: _OwnerReader) -> RunMember:
     is_prerequisite = own_part in prerequisites
     run_parts = [own_part] if is_prerequisite else [name for name in parts if name not in prerequisites]
     specs = {name: parts[name]["template"]["spec"] for name in run_parts}
-    sizes = [parts[name].get("replicas", 1) * _pod_count(specs[name]) for name in run_parts]
+    sizes = [parts[name].get("replicas", 1) * pod_count(specs[name]) for name in run_parts]
     selector = (
         f"{_JOBSET}jobset-name={reference['name']},{_JOBSET}replicatedjob-name in ({','.join(run_parts)})"
     )
@@ -151,12 +159,12 @@ def _of_job_set(pod: Any, job: Any, owners: _OwnerReader) -> RunMember:
     # Ranks count through the parts, then through a part's Jobs, then through a Job's pods.
     earlier_jobs = int(labels_of(pod)[f"{_JOBSET}job-index"])
     pods_of_earlier_parts = sum(sizes[: run_parts.index(own_part)])
-    rank = pods_of_earlier_parts + earlier_jobs * _pod_count(specs[own_part]) + _index_of(pod)
+    rank = pods_of_earlier_parts + earlier_jobs * pod_count(specs[own_part]) + _index_of(pod)
     # JobSet's webhook makes its Jobs indexed by default.
     reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
     if is_prerequisite:
         run = _separate_run(run, own_part)
-    return RunMember(run, rank, reason, retries.of_job_set(job_set, job, pod, _pod_count(specs[own_part])))
+    return RunMember(run, rank, reason, retries.of_job_set(job_set, job, pod, pod_count(specs[own_part])))
 
 
 def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
@@ -171,9 +179,9 @@ def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
     first_rank_of_role = sizes.get("master", 0) if is_worker else 0
     elastic = job["spec"].get("elasticPolicy") or {}
     bounds = {elastic.get("minReplicas"), elastic.get("maxReplicas")} - {None}
-    reason = UnprotectedReason("elastic") if len(bounds) > 1 else None
+    run = replace(run, is_elastic=len(bounds) > 1)
     rank = first_rank_of_role + int(labels[f"{_KUBEFLOW}replica-index"])
-    return RunMember(run, rank, reason, retries.of_pytorch_job(job))
+    return RunMember(run, rank, no_retry=retries.of_pytorch_job(job))
 
 
 def _of_leader_worker_set(pod: Any, owners: _OwnerReader) -> RunMember:
@@ -217,7 +225,7 @@ def _separate_run(run: PodRun, part: str) -> PodRun:
     )
 
 
-def _pod_count(job_spec: Any) -> int:
+def pod_count(job_spec: Any) -> int:
     return int(job_spec.get("completions") or job_spec.get("parallelism", 1))
 
 
@@ -229,13 +237,13 @@ def _has_independent_pods(job_spec: Any) -> bool:
     """Return whether a Job's indexes need not run together, as in a sweep."""
     if job_spec.get("completionMode") != "Indexed":
         return False
-    return job_spec.get("parallelism", 1) < _pod_count(job_spec) or "backoffLimitPerIndex" in job_spec
+    return job_spec.get("parallelism", 1) < pod_count(job_spec) or "backoffLimitPerIndex" in job_spec
 
 
 def _why_no_ranks(job_specs: Iterable[Any]) -> UnprotectedReason | None:
     for spec in job_specs:
         has_ranks = spec.get("completionMode") == "Indexed" and not _has_independent_pods(spec)
-        if _pod_count(spec) > 1 and not has_ranks:
+        if pod_count(spec) > 1 and not has_ranks:
             return UnprotectedReason("no-ranks")
     return None
 

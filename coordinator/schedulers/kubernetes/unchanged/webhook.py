@@ -1,7 +1,7 @@
 """The admission webhook, for clusters that have no MutatingAdmissionPolicy.
 
-It allows every pod, and has no rights. Whoever else calls it learns only whether a run that they can name is
-steered.
+It allows every pod and Job, and has no rights. Whoever else calls it learns only whether a run that they
+can name is steered.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.protocol.tls import CertificateError
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import affinity
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import affinity, failure_policy
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import patch_for
 
 _log = logging.getLogger(__name__)
@@ -32,15 +32,18 @@ _CALL = timedelta(seconds=5)
 
 
 def answer_to(review: Any, save_seconds: int, steering: Path | None = None) -> dict[str, Any]:
-    """Answer an admission.k8s.io/v1 AdmissionReview of a new pod.
+    """Answer an admission.k8s.io/v1 AdmissionReview of a new pod, or of a new or changed Job.
 
     :param steering: the folder in which the kubelet keeps the ConfigMap `steering`.
     """
-    response = {"uid": review["request"]["uid"], "allowed": True}
-    patch = patch_for(review["request"]["object"], save_seconds)
-    if steering:
-        request = review["request"]
-        patch += affinity.patch_for(request["object"], request["namespace"], partial(_entry_in, steering))
+    request = review["request"]
+    response = {"uid": request["uid"], "allowed": True}
+    if request["object"].get("kind") == "Job":  # the chart sends Jobs only with `ignoreDisruptions`
+        patch = failure_policy.patch_for(request["object"], is_new=request["operation"] == "CREATE")
+    else:
+        patch = patch_for(request["object"], save_seconds)
+        if steering:
+            patch += affinity.patch_for(request["object"], request["namespace"], partial(_entry_in, steering))
     if patch:
         response |= {"patchType": "JSONPatch", "patch": base64.b64encode(json.dumps(patch).encode()).decode()}
     return {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}
@@ -72,7 +75,7 @@ class AdmissionHandler(BaseHTTPRequestHandler):
             body = json.dumps(answer_to(review, self._save_seconds, self._steering)).encode()
         except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
             # Pods are validated after us. The API server ignores our failure, and names the mistake.
-            _log.info("a pod is left alone, because it can't be read: %s", type(error).__name__)
+            _log.info("an object is left alone, because it can't be read: %s", type(error).__name__)
             self.send_error(HTTPStatus.BAD_REQUEST)
             return
         self.send_response(HTTPStatus.OK)

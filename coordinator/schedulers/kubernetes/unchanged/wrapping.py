@@ -18,10 +18,15 @@ WRAPPED_LABEL = "cw-snapshot/wrapped"
 LWS = "leaderworkerset.sigs.k8s.io/"
 DRIVER = "cw-snapshot"
 """The name of our CSI driver, and of its volume in a pod."""
+ADDED_POLICY = "cw-snapshot/added-failure-policy"
+"""The annotation of the pods of a Job to which admission has added a failure policy. It has these values:"""
+NO_RETRIES = "no-retries"
+HAS_RETRIES = "has-retries"
 JOB = "batch/v1/Job"
 PYTORCH_JOB = "kubeflow.org/v1/PyTorchJob"
 _OPT_OUT_VALUES = ("false", "off", "no", "0", "disabled")
-_GPU = re.compile(r"(nvidia|amd)\.com/(gpu|mig).*")
+_GPU = re.compile(r"amd\.com/gpu.*|nvidia\.com/(?!.*(hostdev|mlnx|rdma|roce|sriov|net|nic)).*")
+"""Sites name NVIDIA's GPUs after their model, as in nvidia.com/a100. Its NICs have the same prefix."""
 _AMD_GPU = "amd.com/gpu"
 _OUR_WRAPPERS = re.compile("cw-standby|resume-or-run")
 _NATIVE_RUNTIME = re.compile("nvidia.*|amd|runc|crun")
@@ -60,6 +65,11 @@ def is_wrapped(pod: Any) -> bool:
     return any(volume.get("csi", {}).get("driver") == DRIVER for volume in pod["spec"].get("volumes") or ())
 
 
+def added_policy_of(pod: Any) -> str:
+    """Return the value of `ADDED_POLICY` of a pod or a pod template, or ""."""
+    return str((pod["metadata"].get("annotations") or {}).get(ADDED_POLICY, ""))
+
+
 def gpus_in(container: Any) -> int:
     """Return a container's GPUs. A claim of dynamic resource allocation counts as one."""
     resources = container.get("resources") or {}
@@ -95,17 +105,25 @@ def training_container(pod: Any) -> int:
 
 def why_left_alone(pod: Any) -> UnprotectedReason | None:
     """Return why admission does not wrap a pod that is not wrapped yet."""
-    spec = pod["spec"]
-    trainer = spec["containers"][training_container(pod)]
-    if _has_own_wrapper(spec):
-        return UnprotectedReason("own-wrapper")
-    if labels_of(pod).get(PROTECT_LABEL, "").lower() in _OPT_OUT_VALUES:
-        return UnprotectedReason("opted-out")
+    reason = why_template_is_left_alone(pod)
+    if reason and reason.code in ("own-wrapper", "opted-out"):  # its user has chosen that, whatever the owner
+        return reason
     owner = controller_of(pod)
     if not owner:
         return UnprotectedReason("no-owner")
     if kind_of(owner) not in (JOB, PYTORCH_JOB) and not is_of_leader_worker_set(pod):
         return UnprotectedReason("other-owner", owner["kind"])
+    return reason
+
+
+def why_template_is_left_alone(template: Any) -> UnprotectedReason | None:
+    """Return why admission does not wrap the pods of this template, even if their owner is a known one."""
+    spec = template["spec"]
+    trainer = spec["containers"][training_container(template)]
+    if _has_own_wrapper(spec):
+        return UnprotectedReason("own-wrapper")
+    if labels_of(template).get(PROTECT_LABEL, "").lower() in _OPT_OUT_VALUES:
+        return UnprotectedReason("opted-out")
     if sum(gpus_in(container) > 0 for container in spec["containers"]) > 1:
         return UnprotectedReason("several-containers")
     # No take supports them, and RCCL exports NCCL's names, which our library would wrap.
@@ -160,6 +178,8 @@ def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
     trainer = spec["containers"][index]
     grace = spec.get("terminationGracePeriodSeconds", _DEFAULT_GRACE_SECONDS)
     standby = [f"{WRAPPED_POD_MOUNT}/pod/cw-standby", f"--pod={grace}s", f"--grace={save_seconds}s"]
+    if added_policy_of(pod) == NO_RETRIES:  # only the driver can tell that this is its first start
+        standby.append("--require-proof")
     command = ["--", *trainer["command"]] if trainer.get("command") else ["--entry-point", "--"]
     volume = {"name": DRIVER, "csi": {"driver": DRIVER, "readOnly": True}}
     mount = {"name": DRIVER, "mountPath": WRAPPED_POD_MOUNT, "readOnly": True}

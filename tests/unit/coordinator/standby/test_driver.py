@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken
 from cw_snapshot.coordinator.standby.driver.run_control import AskingPod
 from cw_snapshot.coordinator.standby.driver.service import parse_question
 from cw_snapshot.errors import CwError
-from tests.support.kubernetes.table_api import DEFAULT_POLICY, evict
+from tests.support.kubernetes.table_api import DEFAULT_POLICY, TEMPLATE, evict
 from tests.support.kubernetes.two_pod_run import run
 
 __all__ = ["run"]  # fixtures
@@ -220,3 +220,52 @@ def test_no_question_names_another_namespace(head, fields, tail):
     with suppress(CwError):
         pod = parse_question("\0".join([head, *map("".join, fields), ""]).encode() + tail, "team", "pod").pod
         assert pod.job.startswith("team.") and "/" not in pod.run
+
+
+@pytest.mark.parametrize("first_has_gpus", [True, False])
+def test_gpus_are_found_by_any_pods_devices(run, first_has_gpus):
+    for rank, name in enumerate("ab"):
+        run.create(name, rank)
+        run.asking[name] = AskingPod("team", name, has_gpu_devices=first_has_gpus == (rank == 0))
+        answer = run.ask(name)
+    assert (answer, run.record.reason.code) == ("plain", "gpu-off")
+
+
+class TestElasticRuns:
+    @pytest.fixture(autouse=True)
+    def begin(self, run):
+        roles = {"Worker": {"replicas": 2, "template": TEMPLATE}}
+        spec = {"pytorchReplicaSpecs": roles, "elasticPolicy": {"minReplicas": 1, "maxReplicas": 64}}
+        run.job = run.api.add("kubeflow.org/v1", "PyTorchJob", "llama", spec)
+        for rank, name in enumerate("ab"):
+            self.create(run, name, rank)
+            assert run.ask(name) == "run"
+        run.agent_notes(state="adopted", has_snapshot=True)
+
+    def create(self, run, name, rank):
+        labels = {
+            "training.kubeflow.org/replica-type": "worker",
+            "training.kubeflow.org/replica-index": str(rank),
+        }
+        created = datetime.fromtimestamp(run.now, UTC).isoformat()
+        run.create(name, rank, labels=labels, creationTimestamp=created)
+
+    @pytest.mark.parametrize(("replicas", "is_held"), [(2, True), (1, False)])
+    def test_a_pod_that_is_scaled_away_is_not_saved(self, run, replicas, is_held):
+        run.job["spec"]["pytorchReplicaSpecs"]["Worker"]["replicas"] = replicas
+        evict(run.pods["b"], run.now)
+        assert run.holds("b") == is_held
+
+    @pytest.mark.parametrize(
+        ("pending", "survivor_waits", "answer"),
+        [(60, False, "resume"), (900, True, "resume"), (900, False, "run")],
+    )
+    def test_work_without_the_lost_pod_is_not_undone(self, run, pending, survivor_waits, answer):
+        run.api.remove(run.pods["b"])
+        self.create(run, "c", 1)
+        run.pods["c"]["status"]["phase"] = "Pending"
+        for _ in range(pending // 30):
+            run.now += 30
+            assert not survivor_waits or run.ask("a", after=0) == "resume"
+        run.pods["c"]["status"]["phase"] = "Running"
+        assert run.ask("c") == answer

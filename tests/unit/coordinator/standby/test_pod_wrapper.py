@@ -127,3 +127,20 @@ def test_a_failure_stands_at_a_start_from_the_top_unless_it_is_excused(pod, is_e
         eventually("it starts again", lambda: Path("starts").read_text() == "\n\n")
     else:
         assert pod.process.wait(30) == 3
+
+
+def test_under_our_failure_policy_a_handlers_exit_completes_no_job(pod):
+    pod.answers |= {"start": ["item --added-policy", *RUN], "term": ["pass 1 0 0"]}
+    pod.start(0)
+    pod.stop()
+    assert pod.process.wait(30) == 143
+
+
+def test_a_pod_whose_job_has_run_says_so_when_it_asks_again(pod):
+    pod.answers["ended"] = ["saved", "again"]
+    pod.start(137)
+    assert "has-run=" not in pod.questions.pop("start")
+    pod.answers["start"] = ["over"]
+    Path("end").touch()
+    assert pod.process.wait(30) == 143
+    assert "has-run=" in pod.questions["start"]

@@ -55,6 +55,14 @@ def test_a_pod_with_amds_gpus_is_left_alone(table, gpus, is_wrapped):
     assert is_wrapped or wrapping.why_left_alone(pod).code == "other-gpus"
 
 
+@pytest.mark.parametrize(
+    ("resource", "gpus"),
+    [("nvidia.com/a100", 2), ("nvidia.com/gpu.shared", 2), ("nvidia.com/hostdev", 0), ("rdma/hca", 0)],
+)
+def test_gpus_may_be_named_after_their_model_and_nics_are_none(resource, gpus):
+    assert wrapping.gpus_in({"resources": {"limits": {resource: "2"}}}) == gpus
+
+
 def test_no_pod_is_wrapped_twice_or_loses_a_word(table):
     wrapped = 0
     for seed in range(200):
@@ -111,15 +119,16 @@ def test_a_job_sets_ranks_span_its_jobs_but_not_its_download(table):
     assert of("workers", 2, 0).reason.code == of("forged", 0, 0).reason.code == "no-ranks"
 
 
-@pytest.mark.parametrize(("masters", "most", "code"), [(1, 2, None), (0, 2, None), (0, 4, "elastic")])
-def test_a_pytorch_job(table, masters, most, code):
+@pytest.mark.parametrize(("masters", "most"), [(1, 2), (0, 2), (0, 4)])
+def test_a_pytorch_job(table, masters, most):
     roles = {"Worker": {"replicas": 2, "template": TEMPLATE}} | (
         {"Master": {"template": TEMPLATE}} if masters else {}
     )
     spec = {"pytorchReplicaSpecs": roles, "elasticPolicy": {"minReplicas": 2, "maxReplicas": most}}
     labels = {"training.kubeflow.org/replica-type": "worker", "training.kubeflow.org/replica-index": "1"}
     last = member(table, table.add("kubeflow.org/v1", "PyTorchJob", "llama", spec), labels=labels)
-    assert (last.run.size, last.rank, last.reason and last.reason.code) == (2 + masters, 1 + masters, code)
+    assert (last.run.size, last.rank, last.reason) == (2 + masters, 1 + masters, None)
+    assert last.run.is_elastic == (most > 2)
 
 
 def test_jobs_that_cannot_be_protected(table):
