@@ -15,6 +15,8 @@ from pathlib import Path
 
 parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--data", help="a file that it maps, and reads at each step")
+parser.add_argument("--reads", type=Path, help="a file that it opens by its name at each step")
+parser.add_argument("--port", type=int, help="of rank 0; by default it depends on the Slurm job")
 parser.add_argument("--server", help="a host on which it asks a server at each step")
 parser.add_argument("--serve", action="store_true", help="be that server")
 parser.add_argument("--pmix", action="store_true", help="connect to the PMIx server first")
@@ -24,7 +26,7 @@ options, _ = parser.parse_known_args()
 variables = os.environ
 rank = int(variables.get("RANK") or variables.get("SLURM_PROCID", 0))
 size = int(variables.get("WORLD_SIZE") or variables.get("SLURM_STEP_NUM_TASKS", 1))
-port = 12000 + 2 * (int(variables["SLURM_JOB_ID"]) % 1000)
+port = options.port or 12000 + 2 * (int(variables["SLURM_JOB_ID"]) % 1000)
 
 
 def connect(host, port):
@@ -60,6 +62,8 @@ def train():
     run = os.urandom(3).hex()
     for step in itertools.count():
         assert data[0] == first_byte
+        if options.reads:
+            options.reads.open().close()
         with Path("steps").open("a") as steps:
             steps.write(f"{rank} {run} {step}\n")
         print("step", step, flush=True)

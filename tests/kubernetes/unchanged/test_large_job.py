@@ -1,0 +1,86 @@
+"""A job with all that Google's recipes for large machines ask for, around a real torchrun."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from tests.support.kubernetes import images
+from tests.support.kubernetes.cluster import until
+from tests.support.kubernetes.deployment import host_folders, losses
+from tests.support.kubernetes.disruptions import dead, drain, finish, stepping
+from tests.support.kubernetes.pods import APART, node_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(2400)]
+
+# Only the first start of rank 0 downloads, so a restore that lacks the file is noticed.
+_MODEL = """
+import hashlib, os, sys
+if sys.argv[1] == "download":
+    with open("/cache/model", "wb") as model:
+        for _ in range(5 * 64):
+            model.write(os.urandom(16 << 20))
+print(hashlib.file_digest(open("/cache/model", "rb"), "sha256").hexdigest())
+"""
+_SCRIPT = f"""
+set -e; export GLOO_SOCKET_IFNAME=eth0
+model() {{
+    [ $JOB_COMPLETION_INDEX != 0 ] || [ ! -e /data/model.py ] || python3 /data/model.py $1 >>/data/digests
+}}
+model download
+{sys.executable} -m torch.distributed.run --nnodes=2 --nproc-per-node=1 --node-rank=$JOB_COMPLETION_INDEX \\
+    --master-addr=llama-workers-0-0.llama --master-port=29500 \\
+    {images.CHECKOUT}/examples/train_ddp.py --out /data --steps 200 --slow-while /data/slow
+model check
+"""
+
+
+def submit(team, labels):
+    team.allow_any_pod()
+    template = team.template(2, _SCRIPT)
+    template["metadata"]["labels"] |= labels
+    spec = template["spec"]
+    container = spec["containers"][0]
+    volumes, mounts = host_folders(sorted({"/usr", sys.base_prefix, str(images.CHECKOUT)}))
+    del spec["securityContext"]
+    spec |= {
+        "affinity": APART,
+        "hostNetwork": True,
+        "dnsPolicy": "ClusterFirstWithHostNet",
+        "restartPolicy": "Never",
+    }
+    spec["volumes"] += [*volumes, {"name": "cache", "emptyDir": {}}]
+    container["volumeMounts"] += [*mounts, {"name": "cache", "mountPath": "/cache"}]
+    container["securityContext"] = {"privileged": True}
+    job = {"completions": 2, "parallelism": 2, "backoffLimit": 0, "template": template}
+    team.submit("jobset", template, replicatedJobs=[{"name": "workers", "template": {"spec": job}}])
+
+
+def test_a_privileged_job_set_with_host_network_no_retries_and_5_gib_survives(site, labelled) -> None:
+    twin = labelled()
+    submit(twin, {"cw-snapshot/protect": "false"})
+    stepping(twin, 2)
+    finish(twin, "jobset")
+
+    team = labelled("eager")
+    (team.data / "model.py").write_text(_MODEL)
+    with site.ignoring_disruptions():
+        submit(team, {})
+        until("it has downloaded", lambda: losses(team.data), 600)
+    first = stepping(team, 2)
+    until("it is protected", lambda: [job["code"] for job in team.fleet().values()] == [""], 600)
+
+    drain(team, first[0])
+    second = stepping(team, 2, [first[0]])
+    assert all(len(set(lines)) == len(lines) for lines in losses(team.data).values()), "no step is repeated"
+    team.cluster.kubectl("uncordon", node_of(first[0]))
+    with dead(team, node_of(second[0])) as prove:
+        prove()
+        stepping(team, 2, [second[0]])
+        finish(team, "jobset")
+    for name, lines in losses(twin.data).items():
+        assert set(losses(team.data)[name]) == set(lines)
+        assert losses(team.data)[name].count(lines[0]) == 1
+    downloaded, restored = (team.data / "digests").read_text().split()
+    assert downloaded == restored

@@ -1,0 +1,1 @@
+"""The shapes of public training manifests, and their trial beside unprotected twins."""

@@ -1,0 +1,167 @@
+"""Each shape is a public manifest's owner and settings, in our own words and around `lockstep.py`.
+
+`manifests.tsv` says which manifests have which shape. Those labels are model-labelled.
+"""
+
+from __future__ import annotations
+
+import csv
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+
+@dataclass(frozen=True)
+class ManifestShape:
+    name: str
+    description: str
+    kind: str
+    """The builder in `controllers.manifests`."""
+    pods: int = 1
+    script: str = "exec $TRAIN"
+    """It runs in /data, and may use the variables that `trial.py` sets."""
+    owner: dict[str, Any] = field(default_factory=dict)
+    """For the spec of the Job, of the JobSet's Job, or of the PyTorchJob."""
+    pod: dict[str, Any] = field(default_factory=dict)
+    container: dict[str, Any] = field(default_factory=dict)
+    volumes: dict[str, Any] = field(default_factory=dict)
+    """The sources by their mount points. All containers get them."""
+    init: str = ""
+    """The Python program of an init container."""
+    sidecar: str = ""
+    """`native` for an init container that keeps running and has no volumes; `plain` for a container."""
+    reason: str = ""
+    """Why it is not protected."""
+
+
+_NO_RETRIES = {"backoffLimit": 0}
+_PRIVILEGED = {"securityContext": {"privileged": True}}
+_SHM = {"/dev/shm": {"emptyDir": {"medium": "Memory"}}}
+_CACHE = {"/cache": {"emptyDir": {}}}
+_ELASTIC = {"elasticPolicy": {"minReplicas": 1, "maxReplicas": 64}}
+_WRITE = """python3 -c 'import os, sys; open(sys.argv[1], "wb").write(os.urandom(32 << 20))'"""
+_INSTALLS_AND_DOWNLOADS = f"{_WRITE} /usr/lib/package; {_WRITE} /tmp/model\n"
+_INSTALLS_AND_DOWNLOADS += "exec $TRAIN --data /tmp/model --reads /usr/lib/package"
+_THROUGH_ETCD = "exec $TORCHRUN --nnodes=1 --nproc-per-node=1 --rdzv-backend=etcd --rdzv-id=$NAMESPACE "
+_THROUGH_ETCD += "--rdzv-endpoint=$ETCD lockstep.py --port $PORT"
+
+SHAPES = [
+    ManifestShape(
+        "job",
+        "Job that installs packages and downloads a model, with gcsfuse",
+        "job",
+        script=_INSTALLS_AND_DOWNLOADS,
+        owner={"completionMode": "NonIndexed"},
+        sidecar="native",
+    ),
+    ManifestShape(
+        "job-on-failure",
+        "Job with `OnFailure`, whose init container fills an `emptyDir`",
+        "job",
+        script="exec $TRAIN --reads /cache/code",
+        pod={"restartPolicy": "OnFailure"},
+        volumes=_CACHE | _SHM,
+        init="open('/cache/code', 'w').write('cloned')",
+    ),
+    ManifestShape(
+        "no-retries",
+        "Job without retries that downloads a model into an `emptyDir`",
+        "job",
+        script=f"{_WRITE} /cache/model; exec $TRAIN --data /cache/model",
+        owner=_NO_RETRIES | {"completionMode": "NonIndexed"},
+        volumes=_CACHE | _SHM,
+    ),
+    ManifestShape(
+        "privileged-job",
+        "privileged Job without retries, with gcsfuse",
+        "job",
+        script=_INSTALLS_AND_DOWNLOADS,
+        owner=_NO_RETRIES,
+        container=_PRIVILEGED,
+        volumes=_SHM,
+        sidecar="native",
+    ),
+    ManifestShape(
+        "host-network",
+        "the same with `hostNetwork` and Google's NCCL plugin",
+        "job",
+        pods=2,
+        script="exec $TRAIN --data /cache/plugin.so",
+        owner=_NO_RETRIES,
+        pod={"hostNetwork": True, "dnsPolicy": "ClusterFirstWithHostNet"},
+        container=_PRIVILEGED,
+        volumes=_CACHE | _SHM,
+        init="import glob, shutil; shutil.copy(glob.glob('/usr/lib/*/libbz2*')[0], '/cache/plugin.so')",
+        sidecar="native",
+    ),
+    ManifestShape("trainjob", "TrainJob", "trainjob"),
+    ManifestShape("pytorchjob", "PyTorchJob with `OnFailure`", "pytorchjob", pods=2, volumes=_SHM),
+    ManifestShape(
+        "privileged-pytorchjob", "the same, privileged", "pytorchjob", container=_PRIVILEGED, volumes=_SHM
+    ),
+    ManifestShape(
+        "init-clears-outputs",
+        "the same, whose init container clears its output folder",
+        "pytorchjob",
+        script="""python3 -c 'import os; os.makedirs("out")'; echo >out/config.json
+        exec $TRAIN --reads out/config.json 3>>out/events""",
+        init="import shutil; shutil.rmtree('/data/out', ignore_errors=True)",
+    ),
+    ManifestShape("elastic", "PyTorchJob with elastic bounds", "pytorchjob", pods=2, owner=_ELASTIC),
+    ManifestShape(
+        "elastic-etcd",
+        "the same, whose torchrun meets in etcd",
+        "pytorchjob",
+        script=_THROUGH_ETCD,
+        owner=_ELASTIC,
+    ),
+    ManifestShape(
+        "no-retries-etcd",
+        "Job without retries, whose torchrun meets in etcd",
+        "job",
+        script=_THROUGH_ETCD,
+        owner=_NO_RETRIES,
+        volumes=_SHM,
+    ),
+    ManifestShape(
+        "never-restarted",
+        "PyTorchJob with `restartPolicy: Never`",
+        "pytorchjob",
+        pod={"restartPolicy": "Never"},
+        reason="no-retries",
+    ),
+    ManifestShape(
+        "jobset-no-retries",
+        "JobSet without retries, and with its default `OnFailure`",
+        "jobset",
+        owner=_NO_RETRIES,
+        reason="no-retries",
+    ),
+    ManifestShape(
+        "probe",
+        "a readiness probe",
+        "job",
+        container={"readinessProbe": {"exec": {"command": ["sleep", "0"]}}},
+        reason="probes",
+    ),
+    ManifestShape("terminal", "`tty`", "jobset", container={"tty": True, "stdin": True}, reason="terminal"),
+    ManifestShape(
+        "shared-empty-dir",
+        "a sidecar that writes the job's `emptyDir`",
+        "job",
+        volumes=_CACHE,
+        sidecar="plain",
+        reason="shared-empty-dir",
+    ),
+]
+NOT_RUN = {
+    "efa": "EFA",
+    "other-owner": "another owner or none, such as RayJob, MPIJob, TFJob or Argo",
+    "ray": "Ray in several Jobs",
+}
+"""The descriptions of the shapes that count as unprotected without a trial."""
+
+
+def manifests_of(sample: str) -> list[dict[str, str]]:
+    with Path(__file__).with_name("manifests.tsv").open() as table:
+        return [row for row in csv.DictReader(table, delimiter="\t") if row["sample"] == sample]
