@@ -25,7 +25,7 @@ class ManifestShape:
     pod: dict[str, Any] = field(default_factory=dict)
     container: dict[str, Any] = field(default_factory=dict)
     volumes: dict[str, Any] = field(default_factory=dict)
-    """The sources by their mount points. All containers get them."""
+    """The sources by their mount points, for all containers. Each pod also has an emptyDir at /dev/shm."""
     init: str = ""
     """The Python program of an init container."""
     sidecar: str = ""
@@ -36,7 +36,6 @@ class ManifestShape:
 
 _NO_RETRIES = {"backoffLimit": 0}
 _PRIVILEGED = {"securityContext": {"privileged": True}}
-_SHM = {"/dev/shm": {"emptyDir": {"medium": "Memory"}}}
 _CACHE = {"/cache": {"emptyDir": {}}}
 _ELASTIC = {"elasticPolicy": {"minReplicas": 1, "maxReplicas": 64}}
 _WRITE = """python3 -c 'import os, sys; open(sys.argv[1], "wb").write(os.urandom(32 << 20))'"""
@@ -60,7 +59,7 @@ SHAPES = [
         "job",
         script="exec $TRAIN --reads /cache/code",
         pod={"restartPolicy": "OnFailure"},
-        volumes=_CACHE | _SHM,
+        volumes=_CACHE,
         init="open('/cache/code', 'w').write('cloned')",
     ),
     ManifestShape(
@@ -69,7 +68,7 @@ SHAPES = [
         "job",
         script=f"{_WRITE} /cache/model; exec $TRAIN --data /cache/model",
         owner=_NO_RETRIES | {"completionMode": "NonIndexed"},
-        volumes=_CACHE | _SHM,
+        volumes=_CACHE,
     ),
     ManifestShape(
         "privileged-job",
@@ -78,7 +77,6 @@ SHAPES = [
         script=_INSTALLS_AND_DOWNLOADS,
         owner=_NO_RETRIES,
         container=_PRIVILEGED,
-        volumes=_SHM,
         sidecar="native",
     ),
     ManifestShape(
@@ -90,15 +88,13 @@ SHAPES = [
         owner=_NO_RETRIES,
         pod={"hostNetwork": True, "dnsPolicy": "ClusterFirstWithHostNet"},
         container=_PRIVILEGED,
-        volumes=_CACHE | _SHM,
+        volumes=_CACHE,
         init="import glob, shutil; shutil.copy(glob.glob('/usr/lib/*/libbz2*')[0], '/cache/plugin.so')",
         sidecar="native",
     ),
     ManifestShape("trainjob", "TrainJob", "trainjob"),
-    ManifestShape("pytorchjob", "PyTorchJob with `OnFailure`", "pytorchjob", pods=2, volumes=_SHM),
-    ManifestShape(
-        "privileged-pytorchjob", "the same, privileged", "pytorchjob", container=_PRIVILEGED, volumes=_SHM
-    ),
+    ManifestShape("pytorchjob", "PyTorchJob with `OnFailure`", "pytorchjob", pods=2),
+    ManifestShape("privileged-pytorchjob", "the same, privileged", "pytorchjob", container=_PRIVILEGED),
     ManifestShape(
         "init-clears-outputs",
         "the same, whose init container clears its output folder",
@@ -121,7 +117,6 @@ SHAPES = [
         "job",
         script=_THROUGH_ETCD,
         owner=_NO_RETRIES,
-        volumes=_SHM,
     ),
     ManifestShape(
         "never-restarted",

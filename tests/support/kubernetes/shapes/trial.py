@@ -27,7 +27,12 @@ from tests.support.kubernetes.shapes.catalog import ManifestShape
 
 _ETCD = "10.91.0.254:2479"
 _PORTS = count(20000)
-_IDLE = "import signal, sys; signal.signal(15, lambda *_: sys.exit()); signal.pause()"
+_IDLE = """
+import os, signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+while not os.path.exists("/data/model"):
+    time.sleep(1)
+"""
 # As in the manifests, ranks find each other by the names that their owners give them.
 _FIRST_POD = {"job": "llama-0.llama", "jobset": "llama-workers-0-0.llama", "trainjob": "llama-node-0-0.llama"}
 _START = 'cd /data; export RANK=${RANK:-$JOB_COMPLETION_INDEX}; TRAIN="python3 lockstep.py --port $PORT"\n'
@@ -126,8 +131,7 @@ class ShapedJob:
                 helper("sidecar", _IDLE) | {"restartPolicy": "Always", "volumeMounts": []}
             )
         if shape.sidecar == "plain":
-            waits = "import os, time\nwhile not os.path.exists('/data/model'): time.sleep(1)"
-            spec["containers"].append(helper("sidecar", waits))
+            spec["containers"].append(helper("sidecar", _IDLE))
         container |= shape.container
         spec |= {"affinity": APART, "nodeSelector": {self.team.name: "on"}, "subdomain": "llama"}
         spec |= {"terminationGracePeriodSeconds": 5} | shape.pod
