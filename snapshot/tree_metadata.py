@@ -242,6 +242,7 @@ class StoredContainerJson(TypedDict):
     volumes: list[VolumeJson]
     owner: NotRequired[Unchecked[str]]
     own_network: NotRequired[Unchecked[bool]]
+    privileged: NotRequired[bool]
     limits: NotRequired[Unchecked[dict[str, float]]]
 
 

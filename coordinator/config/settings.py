@@ -163,8 +163,9 @@ class Settings:
     records, even more than the job's owner has. See docs/reference/security.md#snapshots-are-code.
     """
     trusted_owners: tuple[str, ...] = ()
-    """The owners whose containers may be taken and restored even if they are so privileged that their
-    processes could become root on this node. Each is `kubernetes:NAMESPACE` or `uid:NUMBER`. See
+    """The owners whose containers may be taken and restored even if they have CAP_SYS_PTRACE, with which
+    they could become root on this node. Privileged containers need no entry. Each is `kubernetes:NAMESPACE`
+    or `uid:NUMBER`. See
     docs/guides/snapshots.md#privileged-containers.
     """
     strict_start: bool = False

@@ -79,6 +79,31 @@ def check_container_rights(needed: CredentialsJson, granted: ProcessRights) -> l
     return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
 
 
+def check_privileged(*, was_privileged: bool, is_privileged: bool) -> list[Finding]:
+    """Return a refusal if a privileged container's job would be restored into a container that is not.
+
+    Its capabilities don't show what it holds: a job that has dropped them keeps the devices that it opened
+    and the secrets that it read.
+    """
+    if is_privileged or not was_privileged:
+        return []
+    what = "the job ran in a privileged container, and the new container is not privileged"
+    fix = "start the new container as privileged too, in the node's user namespace"
+    return [Finding("container-rights", Severity.REFUSAL, what, "", fix)]
+
+
+def needed_by_container(*, was_privileged: bool, is_privileged: bool, can_trace: bool) -> list[str]:
+    """Return a line of evidence if the new container gets the job only with `--trust`.
+
+    :param can_trace: whether it could take over criu.
+    """
+    # Only a job that was root on its node before gains nothing in a privileged container.
+    if is_privileged:
+        gain = "the container is privileged, and the snapshot does not say that the job's old one was"
+        return [] if was_privileged else [gain]
+    return ["the container has CAP_SYS_PTRACE, and could take over criu"] if can_trace else []
+
+
 def check_own_capabilities(needed: CredentialsJson, our_rights: ProcessRights) -> list[Finding]:
     """Return a refusal if the job has capabilities that our criu would lack, and so could not restore."""
     lacking = needed["capabilities"] & ~our_rights.reachable

@@ -17,10 +17,11 @@ from cw_snapshot.snapshot.kernel.namespaces import in_namespace
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.runtimes import bundles
+from cw_snapshot.snapshot.runtimes.container import Container
 
 PTRACE_CODE = "container-ptrace"
-"""The finding code that refuses a container with CAP_SYS_PTRACE, which could take over criu. The setting
-`trusted_owners` lifts this refusal.
+"""The finding code that refuses a container with CAP_SYS_PTRACE, which could take over criu. A privileged
+container is not refused, since it is root on the node anyway. The setting `trusted_owners` lifts the refusal.
 """
 _OWN_IDS = (
     "run the container with your own uid and no capabilities (pyxis: --no-container-remap-root; Apptainer: "
@@ -89,18 +90,16 @@ def can_trace_us(pid: int) -> bool:
     return bool(rights.of_process(pid).reachable & rights.SYS_PTRACE)
 
 
-def findings(init: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """Yield the warnings and refusals about CAP_SYS_PTRACE and SysV IPC in a tree's container. `init` is the
-    pid of the container's first process.
-    """
+def findings(container: Container, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
+    """Yield the warnings and refusals about CAP_SYS_PTRACE and SysV IPC in a tree's container."""
     with suppress(procfs.ProcessGoneError):
-        if can_trace_us(init):
+        if not container.privileged and can_trace_us(container.init):
             yield Finding(
                 PTRACE_CODE,
                 Severity.REFUSAL,
                 "the container has CAP_SYS_PTRACE, so it could take over criu and become root on the node",
-                f"pid {init}",
-                "drop that capability, which `privileged` includes; or, if you trust the container, name its "
+                f"pid {container.init}",
+                "drop that capability; or, if you trust the container, name its "
                 "owner in the node's setting `trusted_owners`, or use `take --force` and `restore --trust`",
             )
     if facts and facts[0].own_ipc:

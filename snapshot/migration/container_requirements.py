@@ -75,7 +75,7 @@ def check(required: TreeRequirements, target: ContainerTarget, *, trust: bool) -
     """Return the findings about a waiting container's image, volumes and rights.
 
     :raises ContainerUnfitError: it can't take the files that the old container has written.
-    :raises NotTrustedError: it could take over criu.
+    :raises NotTrustedError: it could take over criu, or is privileged while the old one is not.
     """
     assert isinstance(target.root, ContainerRoot)
     if not trust:

@@ -181,6 +181,7 @@ class ContainerTarget(RestoreTarget):
         super().__init__()
         self._into = into
         self._recorded = recorded
+        self._was_privileged = recorded.get("privileged", False)  # releases before 0.3.0 don't record it
         self._paths_in_use = held
         with self._step("inspecting it"):
             self._namespaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED_NAMESPACES)}
@@ -229,6 +230,9 @@ class ContainerTarget(RestoreTarget):
         return [
             *findings,
             *self._differences(),
+            *confinement.check_privileged(
+                was_privileged=self._was_privileged, is_privileged=self.container.privileged
+            ),
             *confinement.check_container_rights(self._recorded["needs"], self._rights),
         ]
 
@@ -253,7 +257,9 @@ class ContainerTarget(RestoreTarget):
     ) -> list[str]:
         with self._step("inspecting it"):
             can_trace = any(map(preflight_checks.can_trace_us, {self._into.pid, self.container.init}))
-        lines = ["the container has CAP_SYS_PTRACE, and could take over criu"] if can_trace else []
+        lines = confinement.needed_by_container(
+            was_privileged=self._was_privileged, is_privileged=self.container.privileged, can_trace=can_trace
+        )
         return lines + privileges.needed_by_files(created_files, self._rights.uid)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:

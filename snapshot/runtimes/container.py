@@ -85,6 +85,10 @@ class Container:
     """
     task: TaskStart | None = None
     """For a sandbox: set if its processes are a Slurm task behind cw-task, whose cw-reaper is `init`."""
+    privileged: bool = False
+    """Whether its runtime has started it as privileged, in the node's user namespace. Whoever may start such
+    a container is root on the node.
+    """
 
     @property
     def owner(self) -> str:

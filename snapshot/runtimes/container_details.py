@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,8 @@ from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
 _CPU_PERIOD = 100_000
 """The kernel's default period of a CPU quota, in microseconds."""
+_ROOT_CAPABILITIES = frozenset({"CAP_SYS_ADMIN", "CAP_SYS_PTRACE"})
+"""Not all are asked for: a privileged container gets only those that its runtime has."""
 
 
 def describe(bundle: OciBundle) -> Container:
@@ -23,6 +26,7 @@ def describe(bundle: OciBundle) -> Container:
     answer.
     """
     image, digest = _image(bundle)
+    has_nodes_users = procfs.namespace(bundle.init, "user") == procfs.namespace(bundle.monitor.pid, "user")
     return Container(
         bundle.runtime,
         bundle.id,
@@ -37,7 +41,39 @@ def describe(bundle: OciBundle) -> Container:
         limits=limits(bundle.config),
         upper=_upper(bundle),
         own_network=procfs.namespace(bundle.init, "net") != procfs.namespace(bundle.monitor.pid, "net"),
+        privileged=has_nodes_users and is_privileged(bundle.config),
     )
+
+
+def is_privileged(config: dict[str, Any]) -> bool:
+    """Return whether an OCI configuration is that of a privileged container in the node's user namespace.
+
+    The specification has no such flag, and a pod's owner can write annotations. So this looks for what
+    runtimes make of `privileged`: root's capabilities, an unmasked /proc, and access to all devices.
+    """
+    linux = config["linux"]
+    # A privileged pod with `hostUsers: false` is root only in a user namespace of its own.
+    if any(namespace["type"] == "user" for namespace in linux.get("namespaces") or ()):
+        return False
+    if not _ROOT_CAPABILITIES.issubset(config["process"].get("capabilities", {}).get("bounding") or ()):
+        return False
+    if linux.get("maskedPaths") or linux.get("readonlyPaths"):
+        return False
+    # `capabilities` and `procMount` can give a pod all of the above. Only `privileged` gives it this.
+    return _allows_all_devices(linux.get("resources", {}).get("devices") or ())
+
+
+def _allows_all_devices(rules: Iterable[dict[str, Any]]) -> bool:
+    """Return whether the rules of a device cgroup leave every device open. Later rules override earlier."""
+    allows_all = False
+    for rule in rules:
+        # A missing type or number matches all. Some runtimes write that as "a" and -1.
+        matches_all = {rule.get("type"), rule.get("major"), rule.get("minor")} <= {None, "", "a", -1}
+        if not rule["allow"]:
+            allows_all = False
+        elif matches_all and set(rule.get("access", "")) == set("rwm"):
+            allows_all = True
+    return allows_all
 
 
 def host_uid(config: dict[str, Any]) -> int:

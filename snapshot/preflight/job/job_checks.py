@@ -96,7 +96,7 @@ def check_job(
     findings += [finding for process in facts for finding in _check_process(process, criu)]
     findings += isolation_findings.findings(tree, contained=container is not None)
     if container:
-        findings += preflight_checks.findings(container.init, facts)
+        findings += preflight_checks.findings(container, facts)
         findings += stdio.find_streams(tree, container.init).findings
         findings += waiting_init.findings(container.init)
     findings += orphan_findings.findings(tree)

@@ -50,7 +50,7 @@ def findings(start: StartFacts) -> Iterator[Finding]:
     """
     assert start.container is not None
     if not start.trusted:
-        yield from preflight_checks.findings(start.container.init, ())
+        yield from preflight_checks.findings(start.container, ())
     needed: CredentialsJson = {
         "uids": [],
         "gids": [],
