@@ -277,8 +277,8 @@ def place(
     not_redirected: set[str] = set()
     for node in nodes:
         not_redirected |= _all_addresses(interfaces[node]) | _all_addresses(management.get(node, {}))
-    # An old management address is redirected only if the job has connected to it. A redirection affects the
-    # whole new node, which must otherwise still reach the old node at that address.
+    # An old management address is redirected only if the job has connected to it. Otherwise the job may
+    # still need the old node at that address, and under an older agent so may every process of the new node.
     old_management = {address for tree in old for address in _all_addresses(tree.management)}
     not_redirected |= old_management.difference(*(tree.hosts("remote") for tree in old))
     targets = {address: peers.get(to, to) for address, to in former_at_take.items()} | peers

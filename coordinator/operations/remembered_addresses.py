@@ -232,7 +232,7 @@ def _displaced_note(node: str, tree: int, kept: Iterable[int], shared: Iterable[
     text = f"the job knows tree {tree} by the address of {node}{name}, where another tree now runs: "
     ports = ", ".join(map(str, sorted(kept)))
     if ports:
-        text += f"only TCP port {ports} there leads to tree {tree}, for every process on the job's nodes"
+        text += f"only TCP port {ports} there leads to tree {tree}"
     else:
         text += f"new connections to that address no longer reach tree {tree}"
     ports = ", ".join(map(str, sorted(shared)))

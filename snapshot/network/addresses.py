@@ -150,13 +150,16 @@ def rewrite(folder: Path, table: AddressMap) -> int:
 
 
 def pair_addresses(old: Sequence[str], new: Sequence[str]) -> dict[str, str]:
-    """Return a dict from an interface's addresses at the take to those that replace them in a restore. They
-    are paired in order within each IP version, and those left over are omitted.
+    """Return a dict from an interface's addresses at the take to those that replace them in a restore. One
+    that is still there stays. The others are paired in order within each IP version, and those left over are
+    omitted.
     """
-    table: dict[str, str] = {}
+    # With IPVS, every Kubernetes node has the addresses of all Services, each node in another order.
+    kept = set(new)
+    table = {address: address for address in old if address in kept}
     # A colon tells the version: parsing all addresses of a large job would take seconds.
     for is_ipv6 in (False, True):
-        old_of_version = [text for text in old if (":" in text) == is_ipv6]
-        new_of_version = [text for text in new if (":" in text) == is_ipv6]
+        old_of_version = [text for text in old if (":" in text) == is_ipv6 and text not in kept]
+        new_of_version = [text for text in new if (":" in text) == is_ipv6 and text not in table]
         table |= dict(zip(old_of_version, new_of_version, strict=False))
     return table

@@ -14,6 +14,9 @@ from cw_snapshot.snapshot.kernel.namespaces import in_namespace
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.native import tool
 
+NODE_NETWORK = PROC / "1/ns/net"
+"""The node's network namespace. An agent's pod has `hostPID`, so pid 1 is the node's."""
+
 
 @contextmanager
 def network_of(pid: int) -> Iterator[None]:
@@ -64,6 +67,16 @@ def network_at(path: Path) -> AbstractContextManager[None]:
     the block ends.
     """
     return in_namespace("net", path)
+
+
+def in_pod_network(node_network: Path = NODE_NETWORK) -> bool:
+    """Return whether this process is in a Kubernetes pod without `hostNetwork`."""
+    if "KUBERNETES_SERVICE_HOST" not in os.environ:
+        return False
+    try:
+        return not node_network.samefile("/proc/self/ns/net")
+    except OSError:  # nothing shows that we have the node's NICs
+        return True
 
 
 def addresses() -> dict[str, list[str]]:

@@ -12,7 +12,7 @@ A migration calls these methods of :class:`TreeRoutes`:
 
 `switch` also leads new traffic to the new nodes. A *redirect* is NAT for new connections to one moved port,
 and an *alias* translates a moved UDP port in both directions. *Former* addresses are those that the job had
-before a restore. They are redirected as a whole, in a table of their own (translation/old_addresses.py).
+before a restore. They are redirected as a whole, for the job alone (translation/remembered.py).
 
 A tree's rules are generated from its *record*, a file in its own *folder* in /run. Its *holder* is cw-routes,
 the process that owns its nftables table. translation/route_records.py explains each field of the record and
@@ -49,6 +49,7 @@ from cw_snapshot.snapshot.network.translation.remembered import (
 )
 from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteChanges, RouteRecord
+from cw_snapshot.snapshot.runtimes.lookup import has_private_network
 
 _log = logging.getLogger(__name__)
 
@@ -89,7 +90,7 @@ class TreeRoutes:
         """What the tree lacks after :meth:`switch` and :meth:`complete`, for the migration's report."""
 
     def read_former(self) -> Mapping[str, str]:
-        """Return the job's former addresses that nftables redirects here. After this, :meth:`switch` writes
+        """Return the job's former addresses that nftables lists here. After this, :meth:`switch` writes
         only those that change. It is slow, so call it before the pause.
         """
         with self._entered() as folder:
@@ -153,11 +154,13 @@ class TreeRoutes:
         The kernel of a paused tree still sends. So between any two steps, each open connection's packets must
         go to its peer's old node or new node, and never to a third address, which would answer with a reset.
         """
+        # This compares the tree's network with ours, so it comes before we enter that.
+        may_use_nat = bool(routes["former"]) and not self._bpf_addresses and has_private_network(self._top)
         with self._entered() as folder:
             if folder:
-                self._switch(folder, routes)
+                self._switch(folder, routes, may_use_nat=may_use_nat)
 
-    def _switch(self, folder: Path, routes: RouteChanges) -> None:
+    def _switch(self, folder: Path, routes: RouteChanges, *, may_use_nat: bool) -> None:
         with _locked(folder):
             before = route_records.read(folder)
             # Two kinds of connections need no translation now: a migrated tree's own, and those whose peer is
@@ -183,12 +186,12 @@ class TreeRoutes:
                     if redirect.kind == "tcp"
                 }
 
-            # Without the BPF table, nftables must redirect former addresses for all TCP connections of the
-            # node.
             has_bpf_table = self._update_bpf_table(targets, routes)
             if routes["former"] is not None:
                 table = old_addresses.table_name(self.job)
-                old_addresses.update(table, self._former, routes["former"], all_tcp=not has_bpf_table)
+                old_addresses.update(
+                    table, self._former, routes["former"], nat=may_use_nat and not has_bpf_table
+                )
 
             stale_flows.forget_pending_connects(before, routes)
 
@@ -208,7 +211,7 @@ class TreeRoutes:
         """Make the tree's `bind` and `connect` calls for earlier addresses use the present ones. Return
         whether this node can do that.
         """
-        entries = entries_for(targets, routes["moves"], set(routes["here"]))
+        entries = entries_for(targets, routes["moves"], set(routes["here"]), nat_has_ports=True)
         try:
             self._bpf_addresses = self._bpf_addresses or TreeAddresses(self._top)
             self._bpf_addresses.update(entries, keep_bound=True)

@@ -80,8 +80,8 @@ class Container:
     none.
     """
     own_network: bool = False
-    """Whether the container has a network namespace other than its runtime's, which is normally the
-    host's.
+    """Whether the container's addresses must be read in its own network namespace, because that is not both
+    its runtime's and ours. This includes a pod with `hostNetwork` if we run in a pod network.
     """
     task: TaskStart | None = None
     """For a sandbox: set if its processes are a Slurm task behind cw-task, whose cw-reaper is `init`."""

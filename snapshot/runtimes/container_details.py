@@ -26,6 +26,7 @@ def describe(bundle: OciBundle) -> Container:
     answer.
     """
     image, digest = _image(bundle)
+    networks = {procfs.namespace(pid, "net") for pid in (bundle.init, bundle.monitor.pid, os.getpid())}
     has_nodes_users = procfs.namespace(bundle.init, "user") == procfs.namespace(bundle.monitor.pid, "user")
     return Container(
         bundle.runtime,
@@ -40,7 +41,7 @@ def describe(bundle: OciBundle) -> Container:
         volumes=volumes(bundle.config),
         limits=limits(bundle.config),
         upper=_upper(bundle),
-        own_network=procfs.namespace(bundle.init, "net") != procfs.namespace(bundle.monitor.pid, "net"),
+        own_network=len(networks) > 1,
         privileged=has_nodes_users and is_privileged(bundle.config),
     )
 

@@ -103,6 +103,18 @@ def bundle_of_pid(pid: int) -> OciBundle | None:
         return _bundle_of(pid, bundles.running())
 
 
+def has_private_network(pid: int) -> bool:
+    """Return whether a process is in a network namespace that belongs to its container or pod: one that is
+    neither ours, nor pid 1's, nor its runtime's. False if that can't be told.
+    """
+    try:
+        bundle = _bundle_of(pid, bundles.running())
+        outsiders = (os.getpid(), 1, *([bundle.monitor.pid] if bundle else []))
+        return procfs.namespace(pid, "net") not in {procfs.namespace(other, "net") for other in outsiders}
+    except UNREADABLE:
+        return False
+
+
 def namespace_init(pid: int) -> int | None:
     """Return pid 1 of a process's pid namespace, whose death ends that process too. That is a tree's cw-init,
     or the first process of its container. None if the process has no such namespace.

@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.restore.target import ContainerTarget, PlaceholderUnus
 from cw_snapshot.snapshot.runtimes import lookup
 from tests.support import fake_gpu
 from tests.support.build import compile_c
-from tests.support.containers.entering import PAIR, WAITS, counts, into, place, save, start, taking
+from tests.support.containers.entering import PAIR, WAITS, counts, into, place, refused, save, start, taking
 from tests.support.containers.image import OTHER_IMAGE
 from tests.support.containers.runtimes import Box, Bubblewrap, Podman, as_user, sandbox
 from tests.support.engine import COMMAND, COUNTER, Engine, alive, eventually, whole_lines
@@ -193,11 +193,6 @@ def test_a_killed_restore_leaves_only_the_placeholder(engine: Engine, podman: Po
     assert not [name for _, name in tables(box) if name.startswith("CRIU")]
     engine.ok(*into(box := start(podman, WAITS)))
     counts(box)
-
-
-def refused(engine: Engine, words: list[str], *reasons: str) -> None:
-    done = engine.run(*words)
-    assert done.code == 3 and all(reason in " ".join(done.err.split()) for reason in reasons), done.err
 
 
 @pytest.mark.slow

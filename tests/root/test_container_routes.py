@@ -104,7 +104,7 @@ def test_a_fence_is_switched_and_kept_in_the_container(box):
 
 def test_redirected_connections_are_resolved_in_the_container(box):
     with network_of(box.root), socket.create_server((NEW, 0)) as server:
-        old_addresses.install(old_addresses.table_name("job"), {OLD: NEW})
+        old_addresses.install(old_addresses.table_name("job"), {OLD: NEW}, nat=True)
         client = socket.create_connection((OLD, server.getsockname()[1]))
         peer = server.accept()[0]
     with client, peer:

@@ -11,12 +11,15 @@ from contextlib import suppress
 from datetime import timedelta
 from ipaddress import ip_address
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectTables
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError, JobStore
 from cw_snapshot.snapshot.kernel.net import conntrack, nft
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
-from cw_snapshot.snapshot.network import lock, socket_peers
+from cw_snapshot.snapshot.network import lock, netns, socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.process.guard import Guard, repair_job
 from tests.support.mover import on
@@ -80,7 +83,7 @@ def test_a_guard_leaves_no_orphan(listener: socket.socket, address: str, *, alre
 
 
 def test_a_lock_matches_a_redirected_connection(listener: socket.socket) -> None:
-    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
+    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"}, nat=True)
     with socket.create_connection(("127.0.0.9", _PORT)) as sock, listener.accept()[0] as peer:
         assert peer.getsockname()[0] == "::ffff:127.0.0.2"
         lock_as_seen(sock)
@@ -94,7 +97,7 @@ def test_a_lock_matches_a_redirected_connection(listener: socket.socket) -> None
 def test_a_connection_from_before_is_not_redirected(listener: socket.socket) -> None:
     """Such as that of a killed rank to a dead node."""
     with socket.create_connection(("127.0.0.9", _PORT), 30) as sock, listener.accept()[0] as peer:
-        old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
+        old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"}, nat=True)
         peer.settimeout(30)
         sock.send(b"x")
         assert peer.recv(1) == b"x"
@@ -110,7 +113,7 @@ def test_a_connection_to_a_dead_node_misleads_no_later_one(
         subprocess.run(["ip", "address", "add", f"{net}{host}/128", "dev", "lo", "nodad"], check=True)
 
     def reached(targets: dict[str, str]) -> str:
-        old_addresses.reset(old_addresses.table_name("job"), targets)
+        old_addresses.reset(old_addresses.table_name("job"), targets, nat=True)
         source = (f"{net}1", 7001)
         with socket.create_connection((f"{net}9", _PORT), 10, source) as sock, listener.accept()[0] as peer:
             for end in (sock, peer):
@@ -136,22 +139,52 @@ def test_former_addresses_change_by_element(listener: socket.socket, net: str) -
 
     table = old_addresses.table_name("job")
     before = {f"{net}{host}": f"{net}2" for host in range(7, 99)}
-    old_addresses.install(table, before | {f"tcp {net}7 {_PORT}": f"{net}3"})
+    old_addresses.install(table, before | {f"tcp {net}7 {_PORT}": f"{net}3"}, nat=True)
     assert old_addresses.read_map(table) == before
     after = before | {f"{net}8": f"{net}3"}
     del after[f"{net}9"]
-    commands = old_addresses.rules(table, after, present=before)
+    commands = old_addresses.rules(table, after, present=before, nat=True)
     assert f"{net}7" not in commands
     for _ in range(2):  # as two trees of one node do
         nft.apply(commands)
         assert list(map(reached, "789")) == ["2", "3", "9"]
     nft.apply("flush ruleset")
-    old_addresses.update(table, before, after, all_tcp=True)
+    old_addresses.update(table, before, after, nat=True)
     assert old_addresses.read_map(table) == after
 
 
+def test_a_table_that_replaces_an_older_releases_redirects_nobody(listener: socket.socket) -> None:
+    table = old_addresses.table_name("job")
+    former = {"127.0.0.9": "127.0.0.2"}
+    old_addresses.install(table, former, nat=True)
+    old_addresses.reset(table, former | {f"tcp 127.0.0.8 {_PORT}": "127.0.0.2"}, nat=False)
+    assert old_addresses.read_map(table) == former
+    for address in ("127.0.0.8", "127.0.0.9"):
+        with socket.create_connection((address, _PORT)), listener.accept()[0] as peer:
+            assert peer.getsockname()[0] == f"::ffff:{address}"
+
+
+@pytest.mark.usefixtures("listener")
+def test_an_agent_in_a_pod_removes_its_own_jobs_tables_from_the_node(monkeypatch, tmp_path: Path) -> None:
+    def find(_store: JobStore, job: str) -> SimpleNamespace:
+        if job == "another-agents":
+            raise JobNotFoundError(job=job)
+        return SimpleNamespace(runs=job == "running")
+
+    for job in ("another-agents", "ended", "running"):
+        old_addresses.install(old_addresses.table_name(job), {"127.0.0.9": "127.0.0.2"}, nat=False)
+    monkeypatch.setattr(JobStore, "find", find)
+    with Path("/proc/thread-self/ns/net").open() as node:
+        monkeypatch.setattr(netns, "NODE_NETWORK", Path(f"/proc/self/fd/{node.fileno()}"))
+        monkeypatch.setattr(netns, "in_pod_network", lambda: True)
+        assert ctypes.CDLL(None).unshare(_CLONE_NEWNET) == 0
+        RedirectTables(tmp_path, lambda _: False).remove_unused()
+        with netns.network_at(netns.NODE_NETWORK):
+            assert old_addresses.jobs_with_tables() == ["another-agents", "running"]
+
+
 def test_a_spared_port_is_not_redirected(listener: socket.socket) -> None:
-    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
+    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"}, nat=True)
     old_addresses.exempt_port(_PORT)
     with socket.create_connection(("127.0.0.9", _PORT)), listener.accept()[0] as peer:
         assert peer.getsockname()[0] == "::ffff:127.0.0.9"
@@ -159,7 +192,7 @@ def test_a_spared_port_is_not_redirected(listener: socket.socket) -> None:
 
 @pytest.mark.usefixtures("listener")
 def test_a_spared_udp_port_is_not_redirected() -> None:
-    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
+    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"}, nat=True)
     old_addresses.exempt_port(_PORT, "udp")
     with socket.socket(type=socket.SOCK_DGRAM) as decider, socket.socket(type=socket.SOCK_DGRAM) as asker:
         decider.bind(("127.0.0.9", _PORT))

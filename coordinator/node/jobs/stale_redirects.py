@@ -1,19 +1,20 @@
 """Notice that a job has left this node, however its tree ended, so that its table of old addresses goes too.
-That table redirects the connections of every process on the node.
+An older release's table redirects the connections of every process on the node.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import log_dropped
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
-from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_stores
+from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView, tree_stores
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.translation import old_addresses, remembered
 
 _ROUND_SECONDS = 2.0
@@ -47,23 +48,30 @@ class RedirectTables:
     def remove_unused(self) -> None:
         """Delete the tables of the jobs that have ended here."""
         with self._lock:  # a restore begins here too, so its table can't appear after our check
-            for job in old_addresses.jobs_with_tables():
-                if self._has_operation(job):  # a job that is being restored has a table before its record
-                    continue
-                if not any(_runs(store, job) for store in tree_stores(self._state_dir).values()):
-                    old_addresses.remove(old_addresses.table_name(job))
+            self._remove_unused_of(old_addresses.jobs_with_tables())
+            # Pods with `hostNetwork` have their tables in the node's network, which outlives them. An agent
+            # outside Kubernetes may have tables there too, so only jobs that we have a record of count.
+            if netns.in_pod_network():
+                with dropping(OSError), netns.network_at(netns.NODE_NETWORK):
+                    self._remove_unused_of(filter(self._records_of, old_addresses.jobs_with_tables()))
+
+    def _remove_unused_of(self, jobs: Iterable[str]) -> None:
+        for job in jobs:
+            if self._has_operation(job):  # a job that is being restored has a table before its record
+                continue
+            if not any(view.runs for view in self._records_of(job)):
+                old_addresses.remove(old_addresses.table_name(job))
+
+    def _records_of(self, job: str) -> list[JobView]:
+        views = []
+        for store in (JobStore(self._state_dir), *tree_stores(self._state_dir).values()):
+            with dropping(CwError):
+                views.append(store.find(job))
+        return views
 
     def _sweep(self) -> None:
         self.remove_unused()
         remembered.remove_ended()
-
-
-def _runs(store: JobStore, job: str) -> bool:
-    try:
-        return store.find(job).runs
-    except CwError as error:
-        log_dropped(error)
-        return False
 
 
 class RedirectSweeper:

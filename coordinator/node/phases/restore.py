@@ -10,7 +10,6 @@ In the request, `into` is the waiting process of the container to restore into, 
 from __future__ import annotations
 
 import os
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,7 +24,11 @@ from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
-from cw_snapshot.coordinator.node.phases.restoring.addresses import translate_addresses
+from cw_snapshot.coordinator.node.phases.restoring.addresses import (
+    check_translation,
+    network_of,
+    translate_addresses,
+)
 from cw_snapshot.coordinator.node.phases.restoring.later_entries import LaterEntries
 from cw_snapshot.coordinator.node.phases.restoring.streams import RestoreStreams, size_of
 from cw_snapshot.coordinator.protocol import deadlines
@@ -62,7 +65,6 @@ from cw_snapshot.snapshot.gpu.nccl.control import NcclFailedError, NcclRanks, de
 from cw_snapshot.snapshot.images.metadata.privileges import uids_of
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.tcp import resets
 from cw_snapshot.snapshot.network.translation import old_addresses
@@ -246,6 +248,7 @@ class RestoreParticipant(Participant):
         )
         volumes = [finding for finding in findings if finding.code == UNUSED_VOLUME_CODE]
         findings = [finding for finding in findings if finding.code != UNUSED_VOLUME_CODE]
+        findings += check_translation(request.addresses, request.into)
         self._start_findings = start_checks.of_restore(
             request, as_tree_metadata(reader.metadata), self._settings, volumes
         )
@@ -313,15 +316,11 @@ class RestoreParticipant(Participant):
         tree_restore, _ = self._restoring
         if self._request.addresses is not None:
             self._addresses_translated = True
-            with self._network():
-                translate_addresses(tree_restore, self._request.addresses, self._nft_table)
+            translate_addresses(tree_restore, self._request.addresses, self._request.into, self._nft_table)
         # Record first: from now on, every query for the job must find this tree, even in a restarted agent.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0
         return {"pid": tree_restore.go(), "log_begin": log_begin}
-
-    def _network(self) -> AbstractContextManager[None]:
-        return netns.network_of(self._request.into.pid) if self._request.into else nullcontext()
 
     def _save_record(self) -> None:
         tree_restore, reader = self._restoring
@@ -439,7 +438,7 @@ class RestoreParticipant(Participant):
             self._tree_operation.abort()
         self._later.undo()
         if self._addresses_translated:
-            with dropping(procfs.ProcessGoneError), self._network():
+            with dropping(procfs.ProcessGoneError), network_of(self._request.into):
                 old_addresses.remove(self._nft_table)
         if self._saved_record is not None and self._previous_record is not None:
             self._store.save(self._previous_record)

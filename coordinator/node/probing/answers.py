@@ -11,11 +11,9 @@ again with the agent and whenever its prober has ended.
 from __future__ import annotations
 
 import logging
-import os
 import socket
 import threading
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TypedDict
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -35,6 +33,7 @@ from cw_snapshot.coordinator.protocol.messages.probes import (
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.directory import read_json, write_json
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.network import netns
 
 _RESTART_SECONDS = 5.0
 _log = logging.getLogger(__name__)
@@ -135,21 +134,8 @@ def read_run(_node: str, _settings: Settings, question: ProbeReadQuestion) -> Pr
     if probing is None:
         raise NotProbingError(why=run.problem)
     answer = probing.read(question)
-    answer["pod_network"] = in_pod_network()
+    answer["pod_network"] = netns.in_pod_network()
     return answer
-
-
-def in_pod_network(node_network: Path = Path("/proc/1/ns/net")) -> bool:
-    """Return whether this process is in a Kubernetes pod without `hostNetwork`.
-
-    :param node_network: the node's network namespace. An agent's pod has `hostPID`, so pid 1 is the node's.
-    """
-    if "KUBERNETES_SERVICE_HOST" not in os.environ:
-        return False
-    try:
-        return not node_network.samefile("/proc/self/ns/net")
-    except OSError:  # nothing shows that we have the node's NICs
-        return True
 
 
 def stop_run(_node: str, settings: Settings, question: ProbeRunQuestion) -> NoAnswer:

@@ -9,6 +9,7 @@ R0 = 0
 R1 = 1
 R2 = 2
 R3 = 3
+R4 = 4
 R6 = 6
 R7 = 7
 R8 = 8
@@ -55,6 +56,9 @@ class Assembler:
 
     def store32(self, base: int, offset: int, source: int) -> None:
         self._add(0x63, base, source, offset)
+
+    def store64(self, base: int, offset: int, source: int) -> None:
+        self._add(0x7B, base, source, offset)
 
     def store32_value(self, base: int, offset: int, value: int) -> None:
         self._add(0x62, base, offset=offset, value=value)

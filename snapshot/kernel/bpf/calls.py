@@ -1,4 +1,4 @@
-"""The commands of bpf(2) for hash maps, and for programs that a cgroup runs at `bind` and `connect`.
+"""The commands of bpf(2) for hash maps, and for programs that a cgroup runs at a socket's calls.
 
 The layouts are those of `union bpf_attr` in linux/bpf.h. Every function raises OSError. The caller closes the
 descriptors that it gets.
@@ -18,6 +18,7 @@ from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.kernel.architecture import call_number
 
 _HASH_MAP = 1
+_LRU_HASH_MAP = 9
 _ALLOCATE_ON_DEMAND = 1
 _SOCKET_ADDRESS_PROGRAM = 18
 _ALLOW_OTHER_PROGRAMS = 2
@@ -32,6 +33,10 @@ class CgroupHook(IntEnum):
     BIND6 = 9
     CONNECT4 = 10
     CONNECT6 = 11
+    SENDMSG4 = 14
+    SENDMSG6 = 15
+    RECVMSG4 = 19
+    RECVMSG6 = 20
 
 
 class _Command(IntEnum):
@@ -50,6 +55,7 @@ class _Command(IntEnum):
 
 
 class AttachedProgram(NamedTuple):
+    hook: CgroupHook
     id: int
     name: str
     first_map: int
@@ -66,9 +72,10 @@ def _call(command: _Command, attributes: bytes | ctypes.Array[ctypes.c_char]) ->
     return check(LIBC.syscall(call_number("bpf"), command, buffer, len(buffer)), f"bpf {command.name}")
 
 
-def create_map(name: str, key_size: int, value_size: int, most_entries: int) -> int:
-    sizes = (key_size, value_size, most_entries)
-    attributes = struct.pack("=5I8x16s", _HASH_MAP, *sizes, _ALLOCATE_ON_DEMAND, name.encode())
+def create_map(name: str, key_size: int, value_size: int, most_entries: int, *, evicts: bool = False) -> int:
+    """Create a hash map. One that `evicts` is allocated at once, and drops its least recently used entry."""
+    kind, flags = (_LRU_HASH_MAP, 0) if evicts else (_HASH_MAP, _ALLOCATE_ON_DEMAND)
+    attributes = struct.pack("=5I8x16s", kind, key_size, value_size, most_entries, flags, name.encode())
     return _call(_Command.MAP_CREATE, attributes)
 
 
@@ -125,10 +132,10 @@ def attach(cgroup: int, hook: CgroupHook, name: str, code: bytes) -> None:
         os.close(program)
 
 
-def detach(cgroup: int, hook: CgroupHook, program_id: int) -> None:
-    program = _call(_Command.PROG_GET_FD_BY_ID, struct.pack("=I", program_id))
+def detach(cgroup: int, attachment: AttachedProgram) -> None:
+    program = _call(_Command.PROG_GET_FD_BY_ID, struct.pack("=I", attachment.id))
     try:
-        _call(_Command.PROG_DETACH, struct.pack("=3I", cgroup, program, hook))
+        _call(_Command.PROG_DETACH, struct.pack("=3I", cgroup, program, attachment.hook))
     finally:
         os.close(program)
 
@@ -140,10 +147,10 @@ def attached(cgroup: int, hook: CgroupHook) -> Iterator[AttachedProgram]:
     # The entries that the kernel did not fill are 0.
     for program_id in filter(None, ids):
         with suppress(FileNotFoundError):  # its owner has just removed it
-            yield _describe(program_id)
+            yield _describe(hook, program_id)
 
 
-def _describe(program_id: int) -> AttachedProgram:
+def _describe(hook: CgroupHook, program_id: int) -> AttachedProgram:
     first_map = ctypes.c_uint32()
     layout = struct.Struct("=52xIQ16s")  # of struct bpf_prog_info: nr_map_ids, map_ids, name
     info = _buffer(layout.pack(1, ctypes.addressof(first_map), b""))
@@ -154,4 +161,4 @@ def _describe(program_id: int) -> AttachedProgram:
         os.close(program)
     _, _, padded_name = layout.unpack_from(info)
     name = padded_name.rstrip(b"\0").decode(errors="replace")
-    return AttachedProgram(program_id, name, first_map.value)
+    return AttachedProgram(hook, program_id, name, first_map.value)

@@ -1,9 +1,12 @@
-"""Redirects the new connections that a restored job makes to the addresses of the nodes that it ran on
-before.
+"""Keeps the nftables table of the addresses that a restored job had on its earlier nodes.
 
-We can't rewrite MASTER_ADDR in an environment, or an address in a variable. So an nftables table on the job's
-node redirects old addresses to new ones. Established connections already use new addresses, because their
-images were rewritten. A new address must never be translated, even if it was another node's old one.
+We can't rewrite MASTER_ADDR in an environment, or an address in a variable. So new connections to old
+addresses are redirected. Established connections already use new addresses, because their images were
+rewritten. A new address must never be translated, even if it was another node's old one.
+
+`remembered.py` redirects them for the job alone, and the table only lists them for a later migration. Its NAT
+would apply to every process of the network, so it has NAT only as a fallback, in a container's private
+network. The tables of releases before 0.3.0 have NAT in any network, and stay until the job ends or moves.
 
 Of TCP, only connections that begin with a SYN are redirected, although conntrack also treats one that it
 first sees midstream as new. The reason: the socket of a killed rank keeps retransmitting to its dead peer. If
@@ -28,7 +31,7 @@ from cw_snapshot.snapshot.network.translation import reserved_ports
 from cw_snapshot.snapshot.network.translation.route_records import Redirect
 
 EXEMPT = 0x1E
-"""The SO_MARK that exempts UDP datagrams from our redirection of a restored job's old addresses. The value is
+"""The SO_MARK that exempts UDP datagrams from the NAT in an older release's table. The value is
 low because common container network plugins use the higher bits.
 """
 VIEW_CHAINS = {
@@ -95,14 +98,13 @@ def single_ports(targets: Mapping[str, str]) -> list[Redirect]:
 
 
 def rules(
-    name: str, targets: Mapping[str, str], *, all_tcp: bool = True, present: Mapping[str, str] | None = None
+    name: str, targets: Mapping[str, str], *, nat: bool, present: Mapping[str, str] | None = None
 ) -> str:
-    """Return the nft commands that make the table that redirects a restored job's old addresses to its new
-    ones. With nothing to translate, they delete it.
+    """Return the nft commands that make the table of a restored job's old addresses.
+    With nothing to translate, they delete it.
 
     :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`, which takes precedence.
-    :param all_tcp: whether whole addresses are redirected for TCP too, which affects every process of the
-        node. False if the BPF program of `remembered.py` already does that for the job alone.
+    :param nat: whether the table redirects them, for every process of the network. Otherwise it lists them.
     :param present: what :func:`read_map` has found. Only the elements that differ from it are written.
     """
     lines = []
@@ -122,7 +124,7 @@ def rules(
                 continue
             lines += _empty_table(table, f"ipv{version}_addr")
             lines += _additions(table, wanted)
-        lines += [f"add rule {table} {rule}" for rule in _chain_rules(ip, port_redirects, all_tcp=all_tcp)]
+        lines += [f"add rule {table} {rule}" for rule in _chain_rules(ip, port_redirects, nat=nat)]
     return "\n".join(lines) + "\n"
 
 
@@ -140,14 +142,13 @@ def _empty_table(table: str, address_type: str) -> list[str]:
     ]
 
 
-def _chain_rules(ip: str, port_redirects: Sequence[Redirect], *, all_tcp: bool) -> Iterator[str]:
+def _chain_rules(ip: str, port_redirects: Sequence[Redirect], *, nat: bool) -> Iterator[str]:
     """Yield each rule of the table, after the name of its chain."""
-    yield f"output meta l4proto udp meta mark {EXEMPT} return"
-    yield "output tcp flags & (syn | ack) != syn return"
-    yield from (f"output {port_rule(ip, port)}" for port in port_redirects)
-    if not all_tcp:
-        yield "output meta l4proto tcp return"
-    yield f"output dnat to {ip} daddr map @former"
+    if nat:
+        yield "output tcp flags & (syn | ack) != syn return"
+        yield from (f"output {port_rule(ip, port)}" for port in port_redirects)
+        yield f"output dnat to {ip} daddr map @former"
+    # Also without NAT: the table that this one replaces may have redirected connections that are still open.
     yield from map(" ".join, _view_rules(ip, "@dialled").items())
     if port_redirects:
         yield from map(" ".join, view_rules(ip, sorted({port.address for port in port_redirects})).items())
@@ -206,29 +207,29 @@ def read_map(name: str) -> dict[str, str]:
     return dict(_ELEMENT.findall(listing))
 
 
-def update(name: str, present: Mapping[str, str], former: Mapping[str, str], *, all_tcp: bool) -> None:
+def update(name: str, present: Mapping[str, str], former: Mapping[str, str], *, nat: bool) -> None:
     """Like :func:`install` for whole addresses, but write only those that differ from `present`."""
     try:
-        nft.apply(rules(name, former, all_tcp=all_tcp, present=present))
+        nft.apply(rules(name, former, nat=nat, present=present))
     except nft.NftError:  # somebody has changed the table since it was read
-        install(name, former, all_tcp=all_tcp)
+        install(name, former, nat=nat)
 
 
-def install(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> None:
-    """Create the nftables table that redirects a restored job's old addresses in our network namespace,
+def install(name: str, targets: Mapping[str, str], *, nat: bool) -> None:
+    """Create the nftables table of a restored job's old addresses in our network namespace,
     atomically replacing one from an earlier restore.
 
     :raises TranslationFailedError: it was not made, or does not apply to all UDP flows.
     """
     try:
-        nft.apply(rules(name, targets, all_tcp=all_tcp))
+        nft.apply(rules(name, targets, nat=nat))
         udp_targets = (words for words in map(str.split, targets) if words[0] == "udp")
         conntrack.forget_datagrams({(address, int(port)) for _, address, port in udp_targets})
     except (nft.NftError, conntrack.ConntrackError) as error:
         raise TranslationFailedError(why=error) from error
 
 
-def reset(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> None:
+def reset(name: str, targets: Mapping[str, str], *, nat: bool) -> None:
     """Like :func:`install`, for when the trees that used the present table have ended. Also forget the TCP
     connections that it has redirected and the new one would not.
 
@@ -237,10 +238,11 @@ def reset(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> Non
     """
     listing = "".join(nft.chain_rules(family, name, "output") for family in ("ip", "ip6"))
     before = {*_REDIRECTION.findall(listing), *read_map(name).items()} if listing else set()
-    install(name, targets, all_tcp=all_tcp)
+    install(name, targets, nat=nat)
     if before:
         with suppress(conntrack.ConntrackError):  # only a rare connection is at stake
-            conntrack.forget(_no_longer_redirected(conntrack.flows(socket.IPPROTO_TCP), before, targets))
+            tracked = conntrack.flows(socket.IPPROTO_TCP)
+            conntrack.forget(_no_longer_redirected(tracked, before, targets if nat else {}))
 
 
 def _no_longer_redirected(
@@ -263,13 +265,13 @@ def _no_longer_redirected(
 
 def remove(name: str) -> None:
     """Delete the nftables table that redirects a job's old addresses, if there is one."""
-    reset(name, {})
+    reset(name, {}, nat=False)
     reserved_ports.release_unused()
 
 
 def exempt_port(port: int, kind: Literal["tcp", "udp"] = "tcp") -> None:
-    """Exempt a port from the redirection of every job's old addresses on this node. Call it before dialling
-    another node's agent or worker: that node's address may be one that a restored job once had.
+    """Exempt a port from the NAT in the tables that an older release has left on this node. Call it before
+    dialling another node's agent or worker: that node's address may be one that a restored job once had.
     """
     for family, name in nft.tables():
         if name.startswith(_PREFIX):

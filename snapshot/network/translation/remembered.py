@@ -1,8 +1,8 @@
-"""Lets one tree `bind` and `connect` to the addresses that its job remembers, on any port, without touching
+"""Lets one tree bind, dial and send to the addresses that its job remembers, on any port, without touching
 the node's other processes (docs/internals/routes.md).
 
 A job *remembers* the addresses of its earlier nodes in variables that we can't rewrite. So BPF programs
-(`address_program.py`) replace an old address in those two calls, by looking it up in a BPF map, the *table*.
+(`address_program.py`) replace an old address in those calls, by looking it up in a BPF map, the *table*.
 All trees of a node share the table and its programs. They are attached to the root cgroup and need no process
 of ours. They go when the table is empty.
 
@@ -12,10 +12,10 @@ The input, `targets`, gives the new address for keys of three forms:
 |---------------------|------------------------------------------------------|
 | `ADDRESS`           | a whole address that the job has left in a restore   |
 | `tcp ADDRESS 0`     | a whole address that the job has left in a migration |
-| `KIND ADDRESS PORT` | one `tcp` or `udp` port, which nftables redirects    |
+| `KIND ADDRESS PORT` | one `tcp` or `udp` port                              |
 
-`bpftool cgroup show` lists the programs as `cw_addresses_1`. The agent removes a tree's entries some seconds
-after its end. On a node without an agent they stay until the next boot.
+`bpftool cgroup show` lists the programs as `cw_addresses_1` and `cw_datagrams_1`. The agent removes a tree's
+entries some seconds after its end. On a node without an agent they stay until the next boot.
 """
 
 from __future__ import annotations
@@ -24,19 +24,38 @@ import fcntl
 import os
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.kernel import cgroups, procfs
-from cw_snapshot.snapshot.kernel.bpf import calls
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.bpf import calls, cgroup_root
 from cw_snapshot.snapshot.kernel.bpf.btf import KERNEL_TYPES, BtfError, KernelTypes
 from cw_snapshot.snapshot.kernel.bpf.calls import CgroupHook
 from cw_snapshot.snapshot.network.translation import address_program
-from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, KEY, NAME, VALUE, packed
+from cw_snapshot.snapshot.network.translation.address_program import (
+    BIND,
+    CONNECT,
+    HOOKS,
+    KEY,
+    NAME,
+    PEER_KEY,
+    PEER_VALUE,
+    RECEIVE_HOOKS,
+    SEND,
+    UDP_HOOKS,
+    UDP_NAME,
+    VALUE,
+    KernelOffsets,
+    packed,
+)
 from cw_snapshot.snapshot.runtimes import lookup
 
 _LOCK = Path("/run/cw-snapshot-addresses.lock")
 _MOST_ENTRIES = 1 << 20
+_MOST_PEERS = 1 << 16
+"""How many pairs of a UDP socket and its peer's old address a node keeps. Each send renews its pair."""
+_CALLS = {"tcp": CONNECT, "udp": SEND}
 _PRESENT = 0
 """The kind of the entry that keeps the programs attached for a tree which has no addresses yet."""
 _NO_ADDRESS = bytes(16)
@@ -64,54 +83,66 @@ def usable_targets(targets: Mapping[str, str], arrived_at: Collection[str]) -> d
     """
     stale = {f"tcp {address} 0" for address in arrived_at}
     usable = {target: new for target, new in targets.items() if target not in stale}
-    ports_by_address: dict[str, list[int]] = {}
-    for address, port, _ in _single_tcp_ports(usable):
-        ports_by_address.setdefault(address, []).append(port)
-    for old, new in _whole_addresses(usable).items():
-        for port in ports_by_address.get(new, ()):
-            usable.setdefault(f"tcp {old} {port}", new)
+    for kind in _CALLS:
+        ports_by_address: dict[str, list[int]] = {}
+        for address, port, _ in _single_ports(usable, kind):
+            ports_by_address.setdefault(address, []).append(port)
+        for old, new in _whole_addresses(usable, kind).items():
+            for port in ports_by_address.get(new, ()):
+                usable.setdefault(f"{kind} {old} {port}", new)
     return usable
 
 
-def _single_tcp_ports(targets: Mapping[str, str]) -> Iterator[tuple[str, int, str]]:
-    """Yield the old address, the port and the new address of each TCP port that nftables redirects."""
+def _single_ports(targets: Mapping[str, str], kind: str) -> Iterator[tuple[str, int, str]]:
+    """Yield the old address, the port and the new address of each `tcp` or `udp` port that is redirected."""
     for target, new in targets.items():
-        if target.startswith("tcp ") and not target.endswith(" 0"):
+        if target.startswith(f"{kind} ") and not target.endswith(" 0"):
             _, old, port = target.split()
             yield old, int(port), new
 
 
-def _whole_addresses(targets: Mapping[str, str]) -> dict[str, str]:
-    """Return where all other ports of each address lead. A restore's entry overrides a migration's."""
-    migrated = {target.split()[1]: new for target, new in targets.items() if target.endswith(" 0")}
+def _whole_addresses(targets: Mapping[str, str], kind: str) -> dict[str, str]:
+    """Return where all other `tcp` or `udp` ports of each address lead. A restore's entry overrides a
+    migration's.
+    """
+    migrated = {
+        target.split()[1]: new
+        for target, new in targets.items()
+        if target.startswith(f"{kind} ") and target.endswith(" 0")
+    }
     return migrated | {target: new for target, new in targets.items() if " " not in target}
 
 
-def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collection[str]) -> _Entries:
-    """Return the entries of the BPF table for one tree's `connect` and `bind` calls. Pure.
+def entries_for(
+    targets: Mapping[str, str], own: Mapping[str, str], here: Collection[str], *, nat_has_ports: bool
+) -> _Entries:
+    """Return the entries of the BPF table for one tree's calls. Pure.
 
     :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`. Port 0 is any other.
     :param own: the new address for each of the tree's own last ones.
     :param here: the addresses that the tree has now.
+    :param nat_has_ports: whether nftables redirects the single ports, as it does after a migration.
     """
-    whole_addresses = _whole_addresses(targets)
-    single_ports = list(_single_tcp_ports(targets))
-
-    entries = {
-        (packed(old), _ANY_PORT, CONNECT): packed(new)
-        for old, new in whole_addresses.items()
-        if old not in here
-    }
-    # nftables redirects such a port, and maybe to another tree than the rest of its address. So the program
-    # must leave it alone, and its entry maps the address to itself.
-    entries |= {
-        (packed(old), port, CONNECT): packed(old) for old, port, _ in single_ports if old in whole_addresses
-    }
+    entries: _Entries = {}
+    for kind, call in _CALLS.items():
+        whole_addresses = _whole_addresses(targets, kind)
+        entries |= {
+            (packed(old), _ANY_PORT, call): packed(new)
+            for old, new in whole_addresses.items()
+            if old not in here
+        }
+        for old, port, new in _single_ports(targets, kind):
+            if not nat_has_ports:
+                entries[packed(old), port, call] = packed(new)
+            elif old in whole_addresses:
+                # nftables may redirect it to another tree than the rest of its address. So the program must
+                # leave it alone, and its entry maps the address to itself.
+                entries[packed(old), port, call] = packed(old)
 
     # The tree may bind an old address that now leads to its own node. Later mappings take precedence.
     bindable: dict[str, str] = {}
-    by_single_port = {old: new for old, _, new in single_ports}
-    for mapping in (by_single_port, whole_addresses, own):
+    by_single_port = {old: new for old, _, new in _single_ports(targets, "tcp")}
+    for mapping in (by_single_port, _whole_addresses(targets, "tcp"), own):
         bindable |= {old: new for old, new in mapping.items() if new in here}
     return entries | {
         (packed(old), _ANY_PORT, BIND): packed(new) for old, new in bindable.items() if old not in here
@@ -177,6 +208,17 @@ class TreeAddresses:
         calls.put(table, self._key(key), VALUE.pack(address, self._init, procfs.own_pid_namespace()))
 
 
+def check_node() -> None:
+    """Check what can be known about this node without attaching a program.
+
+    :raises UnavailableError: it can't translate addresses for one tree alone.
+    """
+    with _as_unavailable():
+        _check_own_clock()
+        KERNEL_TYPES.stat()
+        os.close(cgroup_root.open_root())
+
+
 def forget(pid: int) -> None:
     """Remove the entries of the tree that has run in this process's pid namespace."""
     if _LOCK.exists():
@@ -190,12 +232,10 @@ def remove_ended() -> None:
         return
     with suppress(UnavailableError), _as_unavailable(), _locked_root() as root, ExitStack() as stack:
         table = _open_table(root, stack)
-        if table is None:
-            return
-        live_entries = _prune_table(table)
-        if not live_entries:
-            for hook, program in _our_programs(root).items():
-                calls.detach(root, hook, program.id)
+        # An older release removes the table and its programs, but leaves those for UDP.
+        if table is None or not _prune_table(table):
+            for program in (*_programs(root, UDP_NAME), *_programs(root, NAME)):
+                calls.detach(root, program)
 
 
 def _prune_table(table: int) -> list[tuple[bytes, bytes]]:
@@ -246,21 +286,15 @@ def _check_own_clock() -> None:
             raise UnavailableError("cw-snapshot runs in a time namespace")
 
 
-def _our_programs(root: int) -> dict[CgroupHook, calls.AttachedProgram]:
-    programs = {}
-    for hook in CgroupHook:
-        for program in calls.attached(root, hook):
-            if program.name == NAME:
-                programs[hook] = program
-    return programs
+def _programs(root: int, name: str) -> list[calls.AttachedProgram]:
+    return [program for hook in CgroupHook for program in calls.attached(root, hook) if program.name == name]
 
 
 def _open_table(root: int, stack: ExitStack) -> int | None:
-    programs = _our_programs(root)
+    programs = _programs(root, NAME)
     if not programs:
         return None
-    any_program = next(iter(programs.values()))  # they all share one table
-    table = calls.open_map(any_program.first_map)
+    table = calls.open_map(programs[0].first_map)  # they all share one table
     stack.callback(os.close, table)
     return table
 
@@ -271,12 +305,34 @@ def _attach(root: int, stack: ExitStack) -> int:
     if table is None:
         table = calls.create_map(NAME, KEY.size, VALUE.size, _MOST_ENTRIES)
         stack.callback(os.close, table)
-    missing = set(CgroupHook) - _our_programs(root).keys()
-    if missing:
-        offsets = address_program.KernelOffsets.of(KernelTypes(KERNEL_TYPES.read_bytes()))
-        for hook in missing:
-            calls.attach(root, hook, NAME, address_program.assemble(hook, table, offsets))
+    for hook in set(HOOKS) - {program.hook for program in _programs(root, NAME)}:
+        calls.attach(root, hook, NAME, address_program.assemble(hook, table, _kernel_offsets()))
+    _attach_udp(root, table, stack)
     return table
+
+
+def _attach_udp(root: int, table: int, stack: ExitStack) -> None:
+    """Attach all programs for UDP anew, unless all are there and use this table. An older release does not
+    know them, and may have replaced the table.
+    """
+    programs = _programs(root, UDP_NAME)
+    tables = {program.first_map for program in programs if program.hook not in RECEIVE_HOOKS}
+    is_complete = {program.hook for program in programs} == set(UDP_HOOKS)
+    if is_complete and tables == {_programs(root, NAME)[0].first_map}:
+        return
+    for program in programs:
+        calls.detach(root, program)
+    peers = calls.create_map(UDP_NAME, PEER_KEY.size, PEER_VALUE.size, _MOST_PEERS, evicts=True)
+    stack.callback(os.close, peers)
+    for hook in UDP_HOOKS:
+        calls.attach(
+            root, hook, UDP_NAME, address_program.assemble_udp(hook, table, peers, _kernel_offsets())
+        )
+
+
+@cache
+def _kernel_offsets() -> KernelOffsets:
+    return KernelOffsets.of(KernelTypes(KERNEL_TYPES.read_bytes()))
 
 
 @contextmanager
@@ -286,23 +342,9 @@ def _locked_root() -> Iterator[int]:
         lock = os.open(_LOCK, os.O_RDWR | os.O_CREAT, 0o600)
         stack.callback(os.close, lock)
         fcntl.flock(lock, fcntl.LOCK_EX)
-        root = os.open(_root_cgroup(), os.O_RDONLY | os.O_DIRECTORY)
+        root = cgroup_root.open_root()
         stack.callback(os.close, root)
         yield root
-
-
-def _root_cgroup() -> Path:
-    """Return the root of cgroup version 2. It may be mounted only for pid 1, as on a lab's node."""
-    for pid in ("self", "1"):
-        mounted = cgroups.hierarchies(os.fsdecode((procfs.PROC / pid / "mountinfo").read_bytes()))
-        for hierarchy in mounted:
-            if hierarchy.version != 2:
-                continue
-            folder = procfs.PROC / pid / "root" / hierarchy.mount.relative_to("/")
-            # Every cgroup but the root has a type, also one that a cgroup namespace shows as its root.
-            if (folder / "cgroup.procs").exists() and not (folder / "cgroup.type").exists():
-                return folder
-    raise UnavailableError("the root of cgroup version 2 is not mounted")
 
 
 @contextmanager
@@ -316,7 +358,7 @@ def _as_unavailable() -> Iterator[None]:
 def limits_note(error: UnavailableError) -> str:
     """Say what a job lacks on a node without this translation."""
     return (
-        "the job can't bind the address that it had on its earlier node, "
-        f"or reach new ports of a migrated rank: {error}. "
+        "the job can't bind the address that it had on its earlier node, reach new ports of a migrated rank, "
+        f"or, in the node's network, dial an address that it had before a restore: {error}. "
         "docs/internals/routes.md lists what the node needs to translate addresses"
     )

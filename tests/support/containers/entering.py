@@ -43,6 +43,11 @@ def save(engine: Engine, box: Box) -> None:
     box.remove()
 
 
+def refused(engine: Engine, words: list[str], *reasons: str) -> None:
+    done = engine.run(*words)
+    assert done.code == 3 and all(reason in " ".join(done.err.split()) for reason in reasons), done.err
+
+
 def place(pid: int) -> list[object]:
     spaces = [procfs.namespace(pid, kind) for kind in ("net", "uts", "ipc", "cgroup")]
     return [*spaces, Path(f"/proc/{pid}/cgroup").read_text(), Path(f"/proc/{pid}/root").stat()[1:3]]

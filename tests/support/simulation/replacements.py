@@ -243,6 +243,7 @@ def _stand_ins() -> dict[str, object]:
         # A tree's sockets.
         "snapshot.kernel.net.abortive_close:descendants": _no_findings,
         "snapshot.network.netns:addresses": lambda: {"eth0": [scheduler.process.machine.address]},
+        "snapshot.network.netns:in_pod_network": lambda: False,
         "snapshot.network.routes:TreeRoutes": trees.TreeRoutes,
         "snapshot.network.routes:maintain": _nothing,
         "snapshot.network.translation.route_records:top_process": int,
@@ -250,6 +251,7 @@ def _stand_ins() -> dict[str, object]:
         "snapshot.network.translation.old_addresses:exempt_port": _nothing,
         "snapshot.network.translation.old_addresses:reset": _nothing,
         "snapshot.network.translation.old_addresses:remove": _nothing,
+        "snapshot.network.translation.remembered:check_node": _nothing,
         "snapshot.network.translation.remembered:entries_for": _no_findings,
         "snapshot.network.translation.reserved_ports:reserve": _nothing,
         "coordinator.node.jobs.listeners:answer": _returning({"listeners": []}),

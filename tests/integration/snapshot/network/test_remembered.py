@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.bpf.btf import BtfError, KernelTypes
 from cw_snapshot.snapshot.network.translation import remembered
-from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, packed
+from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, SEND, packed
 from cw_snapshot.snapshot.network.translation.remembered import TreeAddresses, entries_for, usable_targets
 
 A, B, C, D = (f"192.0.2.{n}" for n in range(1, 5))
@@ -22,7 +22,8 @@ A, B, C, D = (f"192.0.2.{n}" for n in range(1, 5))
 
 def test_what_a_tree_may_dial_and_bind():
     targets = {A: C, f"tcp {A} 80": D, f"tcp {B} 0": D, f"tcp {C} 81": D, f"udp {B} 53": D}
-    assert entries_for(targets, {D: C}, {C}) == {
+    assert entries_for(targets, {D: C}, {C}, nat_has_ports=True) == {
+        (packed(A), 0, SEND): packed(C),
         (packed(A), 0, CONNECT): packed(C),
         (packed(A), 80, CONNECT): packed(A),
         (packed(B), 0, CONNECT): packed(D),
@@ -31,9 +32,17 @@ def test_what_a_tree_may_dial_and_bind():
     }
 
 
+def test_after_a_restore_single_ports_need_no_nat():
+    assert entries_for({f"tcp {A} 80": D, f"udp {B} 53": D}, {}, {A}, nat_has_ports=False) == {
+        (packed(A), 80, CONNECT): packed(D),
+        (packed(B), 53, SEND): packed(D),
+    }
+
+
 def test_no_call_is_translated_twice():
     targets = {A: B, f"tcp {B} 80": C, f"tcp {D} 0": A}
     assert usable_targets(targets, {D}) == {A: B, f"tcp {B} 80": C, f"tcp {A} 80": B}
+    assert usable_targets({A: B, f"udp {B} 53": C}, ()) == {A: B, f"udp {B} 53": C, f"udp {A} 53": B}
 
 
 def types_of(body: bytes, names: bytes = b"\0task\0pid\0") -> KernelTypes:
@@ -67,7 +76,19 @@ call, address, port = sys.argv[1:]
 family = socket.AF_INET6 if ":" in address else socket.AF_INET
 server = socket.create_server(("::", int(port)), family=socket.AF_INET6, dualstack_ipv6=True)
 s = socket.socket(family)
+socket.setdefaulttimeout(60)
 try:
+    if call in ("sendto", "dial"):  # asks the old and then the real address, and prints who answers
+        s = socket.socket(family, socket.SOCK_DGRAM)
+        echo = socket.socket(family, socket.SOCK_DGRAM)
+        real = address.replace("192.0.2.1", "127.0.0.5").replace("2001:db8", "")
+        echo.bind((real, int(port)))
+        sources = []
+        for peer in ((address, int(port)), (real, int(port))):
+            s.sendto(b"?", peer) if call == "sendto" else (s.connect(peer), s.send(b"?"))
+            echo.sendto(b"!", echo.recvfrom(1)[1])
+            sources.append(s.recvfrom(1)[1][0])
+        sys.exit(print(*sources))
     s.bind((address, 0)) if call == "bind" else s.connect((address, int(port)))
     print((s.getsockname() if call == "bind" else s.getpeername())[0])
 except OSError:
@@ -95,7 +116,7 @@ def test_only_that_tree_is_led_elsewhere():
         stack.callback(remembered.remove_ended)
         (init, job), (_, neighbour) = start(stack), start(stack)
         targets = {A: "127.0.0.5", f"tcp {A} 81": B, "2001:db8::1": "::1"}
-        TreeAddresses(init).update(entries_for(targets, {}, {"127.0.0.5", "::1"}))
+        TreeAddresses(init).update(entries_for(targets, {}, {"127.0.0.5", "::1"}, nat_has_ports=True))
         remembered.remove_ended()
         for call in ("bind", "connect"):
             assert job(call, A, 80) == "127.0.0.5"
@@ -103,11 +124,32 @@ def test_only_that_tree_is_led_elsewhere():
             assert job(call, "2001:db8::1", 80) == "::1"
             assert job(call, "127.0.0.6", 80) == "127.0.0.6"
             assert neighbour(call, A, 80) == "fails"
+        for call in ("sendto", "dial"):
+            assert job(call, A, 80) == f"{A} 127.0.0.5"
+            assert job(call, f"::ffff:{A}", 80) == f"::ffff:{A} ::ffff:127.0.0.5"
+            assert job(call, "2001:db8::1", 80) == "2001:db8::1 ::1"
+            assert neighbour(call, A, 80) == "fails"
         assert job("unshare", "--pid", "--fork", "connect", A, 80) == "127.0.0.5"
         assert job("connect", A, 81) == "fails", "that port is left to nftables"
 
-        TreeAddresses(init).update(entries_for({B: "127.0.0.7"}, {}, ()), keep_bound=True)
+        TreeAddresses(init).update(entries_for({B: "127.0.0.7"}, {}, (), nat_has_ports=True), keep_bound=True)
         assert [job("connect", A, 80), job("connect", B, 80)] == ["fails", "127.0.0.7"]
         assert job("bind", A, 80) == "127.0.0.5"
         remembered.forget(init)
         assert job("bind", A, 80) == "fails"
+
+
+WITHOUT_MOUNT = """
+import os, sys
+from cw_snapshot.snapshot.kernel import cgroups
+from cw_snapshot.snapshot.kernel.bpf import cgroup_root
+root = cgroup_root.open_root()
+os.write(os.open("cgroup.procs", os.O_WRONLY, dir_fd=root), b"0")  # as on a node that uses only version 1
+cgroups.hierarchies = lambda _: []
+assert os.path.sameopenfile(cgroup_root.open_root(), root)
+"""
+
+
+@pytest.mark.root
+def test_the_root_cgroup_need_not_be_mounted():
+    subprocess.run([sys.executable, "-c", WITHOUT_MOUNT], check=True)

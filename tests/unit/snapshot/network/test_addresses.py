@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -133,8 +134,22 @@ def test_a_skeleton_is_rewritten(tmp_path: Path) -> None:
 
 def test_rules_replace_an_earlier_table() -> None:
     leads = {"10.0.0.1": "10.9.0.1", "fd00::1": "fd09::1"}
-    lines = rules("cw-snapshot-6a", leads).splitlines()
+    lines = rules("cw-snapshot-6a", leads, nat=True).splitlines()
     assert lines[:2] == ["add table ip cw-snapshot-6a", "delete table ip cw-snapshot-6a"]
     assert "add element ip cw-snapshot-6a former { 10.0.0.1 : 10.9.0.1 }" in lines
     assert "add element ip6 cw-snapshot-6a former { fd00::1 : fd09::1 }" in lines
-    assert not [line for line in rules("t", {}).splitlines() if "rule" in line]
+    assert not [line for line in rules("t", {}, nat=True).splitlines() if "rule" in line]
+
+
+@pytest.mark.parametrize("nat", [False, True])
+def test_only_the_fallback_has_nat(nat: bool) -> None:
+    targets = {"10.0.0.1": "10.9.0.1", "tcp 10.0.0.2 80": "10.9.0.1", "udp fd00::1 53": "fd09::1"}
+    commands = rules("t", targets, nat=nat)
+    assert "former { 10.0.0.1 : 10.9.0.1 }" in commands
+    assert ("add rule ip t output" in commands, "add rule ip6 t output" in commands) == (nat, nat)
+
+
+def test_addresses_that_both_nodes_have_stay() -> None:
+    services = ["10.96.0.1", "10.96.0.10"]
+    table = pair_addresses([*services, "10.0.0.1"], ["10.0.0.2", *reversed(services)])
+    assert table == {"10.96.0.1": "10.96.0.1", "10.96.0.10": "10.96.0.10", "10.0.0.1": "10.0.0.2"}

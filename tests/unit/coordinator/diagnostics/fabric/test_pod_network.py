@@ -12,6 +12,7 @@ from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesC
 from cw_snapshot.coordinator.diagnostics.fabric import audit_findings
 from cw_snapshot.coordinator.diagnostics.fabric.run import ProbeRun
 from cw_snapshot.coordinator.node.probing import answers
+from cw_snapshot.snapshot.network import netns
 from tests.support import fabric_verdicts
 from tests.support.coordinator.fat_tree import FatTree
 
@@ -20,15 +21,15 @@ IN_KUBERNETES = KubernetesConfig("cw-snapshot-store")
 
 def test_an_agent_knows_whose_network_it_has(monkeypatch, tmp_path):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    assert not answers.in_pod_network(tmp_path)
+    assert not netns.in_pod_network(tmp_path)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
-    assert answers.in_pod_network(tmp_path)
-    assert answers.in_pod_network(tmp_path / "hidden")
-    assert not answers.in_pod_network(Path("/proc/self/ns/net")), "hostNetwork"
+    assert netns.in_pod_network(tmp_path)
+    assert netns.in_pod_network(tmp_path / "hidden")
+    assert not netns.in_pod_network(Path("/proc/self/ns/net")), "hostNetwork"
 
 
 def test_an_agent_says_so_with_each_reading(monkeypatch):
-    monkeypatch.setattr(answers, "in_pod_network", lambda: True)
+    monkeypatch.setattr(netns, "in_pod_network", lambda: True)
     monkeypatch.setitem(answers._runs, "a", answers._OpenRun(probing=SimpleNamespace(read=lambda _: {})))
     assert answers.read_run("n1", None, {"run": "a"}) == {"pod_network": True}
 
