@@ -79,7 +79,7 @@ def check_container_rights(needed: CredentialsJson, granted: ProcessRights) -> l
     return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
 
 
-def check_privileged(*, was_privileged: bool, is_privileged: bool) -> list[Finding]:
+def check_privileged(*, was_privileged: bool | None, is_privileged: bool) -> list[Finding]:
     """Return a refusal if a privileged container's job would be restored into a container that is not.
 
     Its capabilities don't show what it holds: a job that has dropped them keeps the devices that it opened
@@ -92,15 +92,15 @@ def check_privileged(*, was_privileged: bool, is_privileged: bool) -> list[Findi
     return [Finding("container-rights", Severity.REFUSAL, what, "", fix)]
 
 
-def needed_by_container(*, was_privileged: bool, is_privileged: bool, can_trace: bool) -> list[str]:
+def needed_by_container(*, was_privileged: bool | None, is_privileged: bool, can_trace: bool) -> list[str]:
     """Return a line of evidence if the new container gets the job only with `--trust`.
 
-    :param can_trace: whether it could take over criu.
+    :param was_privileged: None for the snapshot of a release before 0.3.0, which keeps that release's rule.
+    :param can_trace: whether the new container could take over criu.
     """
     # Only a job that was root on its node before gains nothing in a privileged container.
-    if is_privileged:
-        gain = "the container is privileged, and the snapshot does not say that the job's old one was"
-        return [] if was_privileged else [gain]
+    if is_privileged and was_privileged is not None:
+        return [] if was_privileged else ["the container is privileged, and the job's old one was not"]
     return ["the container has CAP_SYS_PTRACE, and could take over criu"] if can_trace else []
 
 

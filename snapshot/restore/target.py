@@ -181,7 +181,7 @@ class ContainerTarget(RestoreTarget):
         super().__init__()
         self._into = into
         self._recorded = recorded
-        self._was_privileged = recorded.get("privileged", False)  # releases before 0.3.0 don't record it
+        self._was_privileged = recorded.get("privileged")
         self._paths_in_use = held
         with self._step("inspecting it"):
             self._namespaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED_NAMESPACES)}

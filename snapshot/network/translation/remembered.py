@@ -29,10 +29,10 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.bpf import calls, cgroup_root
+from cw_snapshot.snapshot.kernel.bpf import calls
 from cw_snapshot.snapshot.kernel.bpf.btf import KERNEL_TYPES, BtfError, KernelTypes
 from cw_snapshot.snapshot.kernel.bpf.calls import CgroupHook
-from cw_snapshot.snapshot.network.translation import address_program
+from cw_snapshot.snapshot.network.translation import address_program, cgroup_root
 from cw_snapshot.snapshot.network.translation.address_program import (
     BIND,
     CONNECT,

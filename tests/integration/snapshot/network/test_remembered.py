@@ -142,7 +142,7 @@ def test_only_that_tree_is_led_elsewhere():
 WITHOUT_MOUNT = """
 import os, sys
 from cw_snapshot.snapshot.kernel import cgroups
-from cw_snapshot.snapshot.kernel.bpf import cgroup_root
+from cw_snapshot.snapshot.network.translation import cgroup_root
 root = cgroup_root.open_root()
 os.write(os.open("cgroup.procs", os.O_WRONLY, dir_fd=root), b"0")  # as on a node that uses only version 1
 cgroups.hierarchies = lambda _: []

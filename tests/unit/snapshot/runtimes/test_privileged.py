@@ -59,6 +59,10 @@ def test_anything_less_is_not_privileged(change):
         (False, False, True, "needs trust"),
         (False, True, True, "needs trust"),
         (False, True, False, "needs trust"),  # with `hostPID`
+        # An older release has not recorded it.
+        (None, False, False, "allowed"),
+        (None, True, True, "needs trust"),
+        (None, True, False, "allowed"),
     ],
 )
 def test_nobody_gains_a_right(before, now, can_trace, outcome):
