@@ -120,7 +120,8 @@ def test_a_connection_to_a_dead_node_misleads_no_later_one(
                 end.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, 1)  # closes without a packet
             return peer.getsockname()[0].removeprefix("::ffff:")
 
-    old_addresses.install(old_addresses.table_name("neighbour"), {f"{net}8": f"{net}2"})  # keeps NAT on
+    # It keeps connection tracking on.
+    old_addresses.install(old_addresses.table_name("neighbour"), {f"{net}8": f"{net}2"}, nat=True)
     with socket.create_connection((f"{net}1", _PORT), 10), listener.accept()[0]:
         assert reached({old.format(net): f"{net}2"}) == f"{net}2"
         assert reached({old.format(net): f"{net}3"}) == f"{net}3"
