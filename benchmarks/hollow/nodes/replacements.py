@@ -89,7 +89,7 @@ def _make_folder(folder: Path) -> Path:
     return folder
 
 
-def _remember_addresses(_restore: object, addresses: AddressTables, _table: str) -> None:
+def _remember_addresses(_restore: object, addresses: AddressTables, _into: object, _table: str) -> None:
     for tree in trees.trees_here():
         tree.former = addresses.former
 
@@ -175,6 +175,7 @@ def _stand_ins() -> dict[str, object]:
         "snapshot.network.translation.old_addresses:jobs_with_tables": no_findings,
         "snapshot.network.translation.old_addresses:exempt_port": nothing,
         "snapshot.network.translation.old_addresses:remove": nothing,
+        "coordinator.node.phases.restoring.addresses:check_translation": no_findings,
         "coordinator.node.phases.restoring.addresses:translate_addresses": _remember_addresses,
         "coordinator.node.jobs.listeners:answer": trees.answer_listeners,
         "coordinator.node.monitoring.nic_maintenance:keep_copying": nothing,
