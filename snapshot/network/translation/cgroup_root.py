@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 from concurrent.futures import ThreadPoolExecutor
 
@@ -56,7 +55,7 @@ def _open_in_private_mount() -> int:
         os.close(context)
     try:
         if not _is_root(f"/proc/self/fd/{mount}"):
-            raise OSError(errno.ENOENT, "the root of cgroup version 2 is not mounted")
+            raise OSError("the root of cgroup version 2 is not mounted")
         return os.open(".", _FOLDER, dir_fd=mount)
     finally:
         os.close(mount)
