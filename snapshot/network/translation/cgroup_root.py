@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from cw_snapshot._system.libc import LIBC, check
@@ -26,13 +27,24 @@ def open_root() -> int:
     :raises OSError: it is out of our reach.
     """
     for pid in ("self", "1"):
-        mounted = cgroups.hierarchies(os.fsdecode((procfs.PROC / pid / "mountinfo").read_bytes()))
-        for hierarchy in mounted:
-            folder = procfs.PROC / pid / "root" / hierarchy.mount.relative_to("/")
-            if hierarchy.version == 2 and _is_root(str(folder)):
+        for folder, _ in _version_2_mounts(pid):
+            if _is_root(folder):
+                return os.open(folder, _FOLDER)
+    # A node that is itself a container, as kind's are, has all its processes below its namespace's root.
+    with cgroups.node_cgroup_view():
+        for folder, shown_cgroup in _version_2_mounts("1"):
+            if shown_cgroup == "/":
                 return os.open(folder, _FOLDER)
     with ThreadPoolExecutor(1) as thread:  # its cgroup namespace ends with it
         return thread.submit(_open_in_private_mount).result()
+
+
+def _version_2_mounts(pid: str) -> Iterator[tuple[str, str]]:
+    """Yield each folder on which a process has mounted cgroup version 2, and the cgroup that it shows."""
+    for hierarchy in cgroups.hierarchies(os.fsdecode((procfs.PROC / pid / "mountinfo").read_bytes())):
+        folder = f"{procfs.PROC}/{pid}/root{hierarchy.mount}"
+        if hierarchy.version == 2 and os.access(f"{folder}/cgroup.procs", os.F_OK):  # or it is hidden
+            yield folder, hierarchy.root
 
 
 def _is_root(folder: str) -> bool:
