@@ -252,6 +252,8 @@ class TreeContainerJson(StoredContainerJson):
     stdio: dict[str, Annotated[int, range(4)]]
     """Which standard stream each of the runtime's files was; 3 stands for /dev/null."""
     needs: CredentialsJson
+    host_names: NotRequired[list[_Text]]
+    """The names that a pod's /etc/hosts gives to its own addresses."""
 
 
 # -- GPUs ---------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from cw_snapshot._system.libc import pidfd_getfd
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.containers import confinement, mount_checks, preflight_checks
+from cw_snapshot.snapshot.containers import confinement, host_names, mount_checks, preflight_checks
 from cw_snapshot.snapshot.containers import stdio as container_stdio
 from cw_snapshot.snapshot.containers.namespaces import Namespace, root_of
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
@@ -33,9 +33,9 @@ from cw_snapshot.snapshot.images.edits import skeleton
 from cw_snapshot.snapshot.images.metadata import privileges
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access import lsm, rights, symlink_ban
-from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
-from cw_snapshot.snapshot.network.netns import network_at
+from cw_snapshot.snapshot.network.netns import addresses, network_at
 from cw_snapshot.snapshot.preflight.machine import label_findings
 from cw_snapshot.snapshot.process import launch
 from cw_snapshot.snapshot.process.attributes import inherited
@@ -137,6 +137,10 @@ class RestoreTarget:
         images, since the snapshot's metadata could understate them.
         """
         return list(self._refusals)
+
+    def add_host_names(self, metadata: TreeMetadata) -> list[str]:
+        """Let the names of the job's earlier pods resolve here, and return notes for the user."""
+        return []
 
     def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
         """Edit criu's images so that the job gets the standard streams of its new cw-init. Return a map for
@@ -266,6 +270,21 @@ class ContainerTarget(RestoreTarget):
             filters = rights.seccomp_filters(self._into.pid, limit)
         confinement.tighten(folder, self._rights, filters, None if self._inherits_label else self._label)
         return confinement.check_container_rights(confinement.required_rights(folder), self._rights)
+
+    def add_host_names(self, metadata: TreeMetadata) -> list[str]:
+        recorded = metadata["container"]
+        # Release c2abaf65 has recorded only the pod's name, which is a plain Job's host name.
+        earlier = recorded.get("host_names", [recorded["pod"]] if recorded.get("own_network") else [])
+        if not (earlier and self.container.pod):
+            return []
+        assert isinstance(self.root, ContainerRoot)
+        with self.network():
+            interfaces = addresses()
+        try:
+            host_names.add_names(self.root, self._namespaces["mnt"].fileno(), interfaces, earlier)
+        except OSError as error:  # most jobs never look their name up again
+            return [f"the job's earlier host name {earlier[0]} may not resolve in this pod: {error}"]
+        return []
 
     def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
         root_task = images.tasks(folder)[0]

@@ -377,6 +377,7 @@ class TreeRestore:
             self.images, write_file, tag=tag, tree=self._number, own=job_folder, notes=self.notes
         )
         self.notes += map(str, self._check_folder_positions())
+        self.notes += self._target.add_host_names(self._metadata)
         large_mappings.skip_reservation(self.images)
         skeleton.clear_death_signal(self.images)
         skeleton.mark_stopped(self.images)

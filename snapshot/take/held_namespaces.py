@@ -10,10 +10,10 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
-from cw_snapshot.snapshot.containers import confinement, preflight_checks
+from cw_snapshot.snapshot.containers import confinement, host_names, preflight_checks
 from cw_snapshot.snapshot.containers import stdio as container_stdio
 from cw_snapshot.snapshot.containers.mount_checks import MountNamespace, untrusted_namespace_finding
-from cw_snapshot.snapshot.containers.namespaces import Namespace, UserNamespace
+from cw_snapshot.snapshot.containers.namespaces import Namespace, UserNamespace, root_of
 from cw_snapshot.snapshot.criu.binary import Criu, rpc
 from cw_snapshot.snapshot.images.metadata.schema import CONTAINER_SCHEMA
 from cw_snapshot.snapshot.kernel import procfs
@@ -112,6 +112,7 @@ class HeldContainerNamespaces(HeldNamespaces):
     container: Container
     stdio: container_stdio.ContainerStdio
     interfaces: dict[str, list[str]]
+    host_names: list[str]
 
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
         options = [
@@ -136,6 +137,7 @@ class HeldContainerNamespaces(HeldNamespaces):
         container: TreeContainerJson = {
             **self.container.to_json(),
             "interfaces": self.interfaces,
+            "host_names": self.host_names,
             "stdio": self.stdio.streams,
             "needs": confinement.required_rights(folder),
         }
@@ -166,7 +168,10 @@ def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
     with netns.network_of(root.pid):
         interfaces = netns.addresses()
     stdio = container_stdio.find_streams(tree, container.init)
-    return HeldContainerNamespaces(root.pid, namespaces, root.ns_pid, container, stdio, interfaces)
+    names = []
+    if container.pod and container.own_network:  # a node's name resolves everywhere
+        names = host_names.read_own_names(root_of(root.pid, container), interfaces)
+    return HeldContainerNamespaces(root.pid, namespaces, root.ns_pid, container, stdio, interfaces, names)
 
 
 def hold_host_namespaces(root: int) -> HeldNamespaces:
