@@ -178,6 +178,10 @@ class RestoredFiles:
             records = [record for record in records if record.id not in self._standby_libraries.supplied]
         if self._container_writes:
             records = [record for record in records if record.path not in self._container_writes.held]
+            supplied = self._container_writes.volumes.supplied
+            records = [record for record in records if record.path not in supplied]
+            self.places = [place for place in self.places if place.path not in supplied]
+            self.closed.leave_out(supplied)
         return records
 
     def complete_decisions(

@@ -30,6 +30,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu.images import files_mapped_for_writing
@@ -37,8 +38,9 @@ from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.container import standby_libraries
-from cw_snapshot.snapshot.files.container.areas import is_unchanged_job
-from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
+from cw_snapshot.snapshot.files.container.areas import is_unchanged_job, is_wrapped_pod
+from cw_snapshot.snapshot.files.container.changes_take import ChangesNotCarriedError, TakenChanges
+from cw_snapshot.snapshot.files.container.volumes.take import KnownPaths
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.descriptors import folder_positions
 from cw_snapshot.snapshot.files.job_log import log_pipe
@@ -54,7 +56,10 @@ from cw_snapshot.snapshot.files.take import file_capture, own_inputs, required_p
 from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest, FileStore, JobWriters
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
-from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.files.temporary.listing import MOST_ENTRIES
+from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY, environment_of
+from cw_snapshot.snapshot.files.temporary.memory_search import NameSearch
+from cw_snapshot.snapshot.files.temporary.selection import MOST_BYTES
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.metadata import privileges
@@ -73,6 +78,12 @@ _HANDLERS_CARRY_SIZE = 256 << 20
 """The least `carry_size` of a save. The job stays paused anyway."""
 _MIGRATIONS_CARRY_SIZE = 256 << 20
 """A migration carries large written files too, but only temporary ones. Its target shares all others."""
+
+
+def _names_in_memory(pids: Collection[int], names: Collection[str]) -> set[str]:
+    search = NameSearch(names)
+    search.search_memory(pids)
+    return search.known
 
 
 class TakenFiles:
@@ -163,7 +174,12 @@ class TakenFiles:
         self._used_paths = {name for process in processes for name in process.files}
         self._mapped_paths = {mapping.name for process in processes for mapping in process.mappings}
         self._writers = JobWriters.of(processes, self._root, self._writers.listed_ns)
-        return self._container_writes.preflight(self._writers) if self._container_writes else []
+        if not self._container_writes:
+            return []
+        pids = [process.member.pid for process in processes]
+        working = {environment_of(pid).get("PWD", "/") for pid in pids[:_MOST_ENVIRONMENTS]}
+        known = KnownPaths(self._used_paths, working, partial(_names_in_memory, pids))
+        return self._container_writes.preflight(self._writers, known)
 
     def expected_metadata(self) -> MetadataParts:
         """After :meth:`preflight`, return the summary of the files that the job's container has written."""
@@ -201,10 +217,11 @@ class TakenFiles:
         migration streams only a container's own files, and none if its target gives it no `store`.
         """
         may_flush = self._goes_on and not self._migrates
-        if self._container_writes:
-            self._container_writes.stream(store, may_flush=may_flush)
+        # Temporary files go first. One on a pod's volume is in both sets, and only these streams have hashes.
         if store and not self._migrates:
             self.survey(job, tree).stream(store, self._writers, may_flush=may_flush)
+        if self._container_writes:
+            self._container_writes.stream(store, may_flush=may_flush)
 
     def continue_from(self, first: TakenFiles) -> None:
         """Make a migration's final dump go on with what its first dump has found and sent."""
@@ -222,9 +239,18 @@ class TakenFiles:
         if not self._migrates:
             self._inputs = OwnInputs(job.uid, job.began, copy_budget(own_inputs.TAKE_BYTES))
         self.survey(job, tree).prefetch()
+        self._require_whole_shared_memory()
         self._large_files.prefetch()
         if self._write_protects:
             self._large_files.write_protect(mapped)
+
+    def _require_whole_shared_memory(self) -> None:
+        """Refuse a wrapped pod that would leave files in the node's /dev/shm. Its owner sees no warning."""
+        lost = sorted(path for path in self.temporary.lost if file_records.is_within(path, SHARED_MEMORY))
+        if lost and is_wrapped_pod(self._root):
+            limit = f"{MOST_ENTRIES} closed files with {MOST_BYTES >> 20} MiB"
+            why = f"{lost[0]} is in the node's /dev/shm, of which {limit} are stored; mount an emptyDir there"
+            raise ChangesNotCarriedError(why=why)
 
     def start_catch_up(self) -> None:
         """Start reading, in the background, what the job has written since we read its files before the
@@ -376,10 +402,10 @@ class TakenFiles:
         """
         fields = self._library_copies.metadata() | {whole_digests.KEY: self._digests}
         if self._container_writes:
-            fields |= (
-                self._container_writes.metadata(record.path for record in self._container_records)
-                | self._standby_libraries
-            )
+            held = [record.path for record in self._container_records]
+            used = [record.path for record in self.records] + [place.path for place in self.places]
+            fields |= self._container_writes.metadata(held, [*used, *self.temporary.stored])
+            fields |= self._standby_libraries
         return fields
 
     def own_files_metadata(self) -> MetadataParts:

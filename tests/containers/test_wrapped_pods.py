@@ -2,88 +2,23 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
-import subprocess
-import sys
 import time
-from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost
-from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
-from tests.support.containers.image import JOBS
-from tests.support.containers.pods import Pods
 from tests.support.containers.runtimes import Containerd
 from tests.support.containers.standbys import COUNT, counts, numbers
+from tests.support.containers.wrapped_pods import WrappingNode
 from tests.support.engine import eventually
 from tests.support.kubernetes import table_api
 from tests.support.kubernetes.twin_steps import TwinSteps
-from tests.support.lab.cluster import EXCHANGE
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
-
-
-class WrappingNode:
-    """Does what the Job's controller and the kubelet do."""
-
-    def __init__(self, engine, lab, runtime):
-        self.runtime = runtime
-        self.pods = Pods(engine, lab, runtime, EXCHANGE)
-        self.agent = self.pods.agents["n1"]
-        self.api = table_api.TableApi()
-        self.api.install()
-        self.data = engine.folder / "data"
-        self.data.mkdir()
-        self.file = engine.folder / "objects.json"
-        words = self.agent.process.args
-        self.state_dir = state_dir = Path(words[words.index("--state-dir") + 1])
-        self.documents = PodRunDocuments.of(Settings(state_dir))
-        words = [sys.executable, "-P", table_api.__file__, self.file, self.agent.folder, state_dir]
-        with engine.other_process(words, stdout=subprocess.PIPE).stdout as output:
-            assert output.readline() == b"ready\n"
-
-    def publish(self):
-        self.file.with_suffix(".new").write_text(json.dumps(self.api.objects))
-        self.file.with_suffix(".new").replace(self.file)
-
-    def job(self, size, command, **spec):
-        return self.api.job(
-            size, template={"spec": {"containers": [{"name": "main", "command": command}], **spec}}
-        )
-
-    def start(self, name, job, index=0):
-        pod = self.api.pod(name, job, index)
-        self.publish()
-        notes = {"container-type": "container", "container-name": "main", "image-name": "image"}
-        notes |= {"sandbox-name": name, "sandbox-namespace": "team"}
-        return pod, self.runtime.run(
-            pod["spec"]["containers"][0]["command"],
-            volumes=[f"{self.agent.folder}:/.cw-snapshot:ro", f"{self.data}:/data", JOBS],
-            network=self.pods.network()[0],
-            options=[f"--annotation=io.kubernetes.cri.{key}={value}" for key, value in notes.items()],
-        )
-
-    def take(self, engine):
-        engine.ok("take", self.documents.runs()[0].job, "--state-dir", self.state_dir)
-
-    def evict(self, pod, box, grace=None):
-        """Return the container's exit status, once its pod is gone."""
-        table_api.evict(pod, time.time(), grace)
-        self.publish()
-        status = box.stop()
-        self.api.remove(pod)
-        return status
-
-    def wait_for_adoption(self):
-        eventually(
-            "it is adopted", lambda: [run.generation.state for run in self.documents.runs()] == ["adopted"]
-        )
 
 
 @pytest.fixture

@@ -41,8 +41,10 @@ from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import emp
 from cw_snapshot.coordinator.standby.driver import decisions
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
 from cw_snapshot.coordinator.standby.driver.earlier_work import SavedWorkLookup
+from cw_snapshot.coordinator.standby.driver.volumes import volume_kinds
 from cw_snapshot.coordinator.standby.unchanged import stop_signal
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal
+from cw_snapshot.snapshot.files.container.volumes.rules import VolumeKind
 
 _log = logging.getLogger(__name__)
 _SYSTEM_INITS = ("init", "systemd")
@@ -160,6 +162,10 @@ class PodRunControl:
         """Return whether a pod whose job has just exited is to hide that, because its run will be resumed."""
         record = self.documents.find(pod.namespace, pod.run)
         return record is not None and record.job == pod.job and stop_signal.run_returns(record.generation)
+
+    def volumes_of(self, pod: AskingPod) -> dict[str, VolumeKind]:
+        pod_object = self._read(pod_path(pod.namespace, pod.name))
+        return volume_kinds(pod_object) if pod_object else {}
 
     def note_end(self, pod: AskingPod) -> None:
         is_deleted = _is_deleted(self._read(pod_path(pod.namespace, pod.name)))

@@ -47,9 +47,11 @@ from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal, question_seconds
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
+from cw_snapshot.snapshot.files.container.volumes.marks import declare_volumes
 from cw_snapshot.snapshot.files.library_builds import BUILDS, CURRENT, LibraryBuilds
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
 from cw_snapshot.snapshot.runtimes import lookup
 
@@ -189,12 +191,23 @@ class PodDriver:
             return _unprotected_start(pod), []
         if record is None:
             return f"{order.answer} {order.rest}" if order.rest else order.answer, []
+        is_first_order = not pod.run and order.answer in (PodStart.RUN, PodStart.RESUME)
+        if is_first_order:
+            self._declare_volumes(pod, pid)
         items = _options(record, order.rank)
         if order.answer is PodStart.RUN:
             environment = environment_of(pid)
             variables = self._variables(record, order.rank, pid, environment, has_jax=question.has_jax)
             items += [f"{name}={value}" for name, value in variables.items() - environment.items()]
         return f"{order.answer} {rest_seconds(record.run.size)}", items
+
+    def _declare_volumes(self, pod: AskingPod, pid: int) -> None:
+        kinds = self.control.volumes_of(pod)
+        try:
+            if kinds:
+                declare_volumes(ContainerRoot(pid), kinds)
+        except OSError as error:  # the job starts all the same
+            _log.warning("pod %s/%s: takes won't store its volumes: %s", pod.namespace, pod.name, error)
 
     def _variables(
         self, record: PodRunRecord, rank: int, pid: int, environment: Mapping[str, str], *, has_jax: bool

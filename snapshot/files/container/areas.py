@@ -27,8 +27,8 @@ set, or credentials that the new pod gets afresh.
 """
 WRAPPED_POD_MOUNT = "/.cw-snapshot"
 """Where Kubernetes admission mounts cw-standby into a pod that it wraps. The owner of such a pod sees no
-warning about files that are left out, so all its disk-backed emptyDirs are stored. This does not extend to
-memory-backed emptyDirs, which is where credentials are kept.
+warning about files that are left out, so all its disk-backed emptyDirs are stored. Of its other volumes, such
+as memory-backed emptyDirs, where credentials are kept, only what the job has written is (:mod:`.volumes`).
 """
 
 
@@ -37,7 +37,12 @@ def is_unchanged_job(root: Root) -> bool:
     if not isinstance(root, ContainerRoot):
         return False
     is_slurms = root.is_nodes or root.task_began_ns > 0
-    return is_slurms or any(mount.point == WRAPPED_POD_MOUNT for mount in parse_mounts(root.mountinfo))
+    return is_slurms or is_wrapped_pod(root)
+
+
+def is_wrapped_pod(root: Root) -> bool:
+    mounts = parse_mounts(root.mountinfo) if isinstance(root, ContainerRoot) else ()
+    return any(mount.point == WRAPPED_POD_MOUNT for mount in mounts)
 
 
 def innermost(path: str, folders: Collection[str]) -> str:
@@ -144,13 +149,19 @@ def _carried_by_task(root: ContainerRoot, mounts: Iterable[Mount], host: Sequenc
     return carried
 
 
+def host_mounts() -> Sequence[Mount]:
+    """Return the node's mounts, and ours."""
+    host = parse_mounts((PROC / "self/mountinfo").read_bytes())
+    with suppress(OSError):  # we may be in a pod ourselves
+        host += parse_mounts((PROC / "1/mountinfo").read_bytes())
+    return host
+
+
 def of_container(root: ContainerRoot) -> WritableAreas:
     """Classify a running container's mounts by whether a snapshot stores their files."""
     if root.is_nodes:  # even a private /tmp is shared with the job's other tasks
         return WritableAreas((), (), overlay=False)
-    host = parse_mounts((PROC / "self/mountinfo").read_bytes())
-    with suppress(OSError):  # we may be in a pod ourselves
-        host += parse_mounts((PROC / "1/mountinfo").read_bytes())
+    host = host_mounts()
     mounts = parse_mounts(root.mountinfo)
     areas = WritableAreas(mounts, host, overlay=root.upper is not None)
     if root.task_began_ns:

@@ -1,8 +1,8 @@
 """Keeps the streams of files at rest that a migration sends before its pause, on the new container's disk.
 
-Each stream becomes a hidden file at the top of the area to which its first file belongs. The pause then only
-renames a large file to its path. The container's processes may replace these names meanwhile, so each is
-checked by its inode before it is used.
+Each stream becomes a hidden file at the top of the area or volume to which its first file belongs. The pause
+then only renames a large file to its path. The container's processes may replace these names meanwhile, so
+each is checked by its inode before it is used.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ import stat
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
-from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, of_container
+from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, is_wrapped_pod, of_container
 from cw_snapshot.snapshot.files.container.changes_walk import ARRIVING, opened_beneath
 from cw_snapshot.snapshot.files.sink import write_parts
+from cw_snapshot.snapshot.kernel.access import credentials
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
@@ -64,10 +65,16 @@ class ArrivedStreams:
             os.close(fd)
 
     def _create(self, stream: str, area: str, size: int) -> None:
-        if self._is_closed or area not in self._areas.carried:
+        is_area = area in self._areas.carried
+        if self._is_closed or not (is_area or is_wrapped_pod(self._root)):
             raise OSError(errno.EROFS, "the new container takes no files here", area)
         if not self._files:
             self._remove_hidden_files()  # of a migration that was killed
+        # On a volume, we may write only where the job may.
+        who = None if is_area else credentials.of_container(self._root)
+        credentials.call_as(who, partial(self._create_hidden_file, stream, area, size))
+
+    def _create_hidden_file(self, stream: str, area: str, size: int) -> None:
         name = ARRIVING + secrets.token_hex(8)
         with open_path(area, self._root) as top:
             fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=top.fd)
@@ -103,6 +110,10 @@ class ArrivedStreams:
                 as_its_user(self._root, self._remove_hidden_files)
 
     def _remove_hidden_files(self) -> None:
+        # A volume may have those of another job's migration too.
+        for hidden in self._files.values():
+            with suppress(OSError), open_path(hidden.area, self._root) as top:
+                os.unlink(hidden.name, dir_fd=top.fd)
         for area in self._areas.carried:
             # The container may have ended.
             with suppress(OSError), open_path(area, self._root) as top:

@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.files.container.changes_format import (
 from cw_snapshot.snapshot.files.contents import data_runs
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
+from cw_snapshot.snapshot.kernel.access import credentials
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 
 
@@ -92,7 +93,8 @@ class ChangedContents:
         if stream != self._shared_name:
             self._close_shared()
             if self._arrived and stream in self._arrived:
-                self._shared_fd = self._arrived.open(stream, os.O_RDONLY)
+                with credentials.as_ourselves():  # it may have arrived as root's, in an area
+                    self._shared_fd = self._arrived.open(stream, os.O_RDONLY)
             else:
                 self._shared_fd = os.memfd_create("cw-changes")
                 self._fetch(stream, self._shared_fd)
@@ -108,7 +110,8 @@ class ChangedContents:
         if self._our_thread:
             self._our_thread.submit(work).result()
         else:
-            work()
+            with credentials.as_ourselves():  # a volume is written with the job's credentials
+                work()
 
     def _close_shared(self) -> None:
         fd = self._shared_fd

@@ -91,6 +91,17 @@ class _ChangeEntryJson(TypedDict):
     offset: NotRequired[Count]
 
 
+class StoredVolume(TypedDict):
+    """A pod's volume from which the job's files are stored (:mod:`.volumes`)."""
+
+    identity: str
+    """Tells its folder from every other."""
+    since_ns: Count
+    """The ctime from which a file there counted as the job's."""
+    held: list[_Path]
+    """The stored paths that the rest of the metadata names too, such as open files and working folders."""
+
+
 class ChangesSummaryJson(TypedDict):
     areas: list[_Path]
     held: list[_Path]
@@ -98,6 +109,7 @@ class ChangesSummaryJson(TypedDict):
     bytes: int
     origin: str
     streams: NotRequired[dict[str, Count]]
+    volumes: NotRequired[dict[str, StoredVolume]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,15 +159,19 @@ class ChangesSummary:
     """
     streams: Mapping[str, int] = field(default_factory=dict)
     """The size in bytes of each stream with files that were at rest, by its name."""
+    volumes: Mapping[str, StoredVolume] = field(default_factory=dict)
+    """By mount point. One with files is among `areas` too, so older releases refuse the snapshot."""
 
     def to_json(self) -> dict[str, object]:
-        document = {
+        document: dict[str, object] = {
             "areas": self.areas,
             "held": self.held,
             "entries": self.entries,
             "bytes": self.bytes,
             "origin": self.origin,
         }
+        if self.volumes:
+            document["volumes"] = dict(self.volumes)
         if self.streams:
             return {**document, "version": _STREAMS_VERSION, "streams": dict(self.streams)}
         return {**document, "version": _VERSION}
@@ -181,6 +197,7 @@ class ChangesSummary:
             summary["bytes"],
             summary["origin"],
             summary.get("streams", {}),
+            summary.get("volumes", {}),
         )
 
 

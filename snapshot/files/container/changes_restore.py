@@ -41,6 +41,7 @@ from cw_snapshot.snapshot.files.container.restore_marks import (
     UnreadableMarkError,
 )
 from cw_snapshot.snapshot.files.container.task_changes import turn_to_write
+from cw_snapshot.snapshot.files.container.volumes.restore import RestoredVolumes, split_entries
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, backup_name
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -89,6 +90,9 @@ class RestoredChanges:
         """The paths of the files that the old container had written and that the job has open or mapped.
         :meth:`write` recreates them from the snapshot.
         """
+        self.volumes = RestoredVolumes(
+            self._summary, root, self._areas, may_replace=policy is FilePolicy.REWIND
+        )
 
     def plan(self) -> list[Finding]:
         """Check that the files which the old container had written can be restored into this one, and return
@@ -99,8 +103,12 @@ class RestoredChanges:
             "not mounted"
         )
         # Older releases also stored the folders that the runtime's hooks fill.
-        areas = (area for area in self._summary.areas if not is_hook_folder(area))
+        areas = {area for area in self._summary.areas if not is_hook_folder(area)} - set(
+            self._summary.volumes
+        )
         _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
+        why = "the job has written files into this volume, and here it is read-only or not mounted"
+        _refuse([f"{point}: {why}" for point in self.volumes.lacking])
         if self._read_mark(START_MARK):
             what = (
                 "a failed restore has left files in this container: this restore must replace all of these "
@@ -137,6 +145,7 @@ class RestoredChanges:
                 )
             for path in written_by_hooks(entries, self.held):
                 del entries[path]
+            entries, on_volumes = split_entries(entries, summary)
             entries = self._drop_covered_entries(entries)
             existing = self._existing_changes()
             self._refuse_leftovers(entries, existing)
@@ -153,6 +162,7 @@ class RestoredChanges:
                     existing[f"{parent}/{backup}"] = existing[path]
                     notes.append(f"rewrote {path}, its former content is beside it in {backup}")
                 as_its_user(self._root, lambda: writer.write(entries, contents, existing))
+                self.volumes.write(on_volumes, contents, tag, notes)
             except OSError as error:
                 raise ContainerUnfitError(evidence=[f"{error.filename}: {error.strerror}"]) from error
             finally:
@@ -163,7 +173,8 @@ class RestoredChanges:
         recreated it in this container.
         """
         assert self._writer is not None, "write() comes first"
-        return replace(record, ino=self._writer.inodes.get(record.path, record.ino))
+        inode = self._writer.inodes.get(record.path) or self.volumes.inodes.get(record.path, record.ino)
+        return replace(record, ino=inode)
 
     def undo(self) -> None:
         """After a failed restore, remove the files that it added to the container. If that undoes all its
@@ -172,6 +183,7 @@ class RestoredChanges:
         writer = self._writer
         if writer is None:
             return
+        self.volumes.undo()
 
         def remove() -> None:
             for path in writer.added:

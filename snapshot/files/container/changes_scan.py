@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -28,6 +28,10 @@ _LOST_ATTRIBUTES = ("user.", "system.posix_acl", "security.capability")
 
 class ScanFailedError(Exception):
     """The files exceed a limit, or one can't be read. The text says which."""
+
+    @classmethod
+    def of(cls, error: OSError) -> ScanFailedError:
+        return cls(f"{str(error.filename)[:200]}: {error.strerror}")
 
 
 class ReadScope(Enum):
@@ -112,23 +116,29 @@ class ChangeScan:
 
     def run(self, root: ContainerRoot, areas: WritableAreas) -> None:
         """Fill :attr:`copies` from each area whose files the snapshot stores (`carried`)."""
+        for area in areas.carried:
+            self.add(walk(root, areas, area, self._reuse_folder), in_memory=area in areas.in_memory)
+
+    def add(self, entries: Iterable[WalkedEntry], *, in_memory: bool) -> None:
+        """Add the entries of one mount to :attr:`copies`.
+
+        :param in_memory: the mount is a tmpfs.
+        """
+        self.linked.clear()
         try:
-            for area in areas.carried:
-                self.linked.clear()
-                in_memory = area in areas.in_memory
-                for walked in walk(root, areas, area, self._reuse_folder):
-                    self.current_path = walked.path
-                    self.names += 1
-                    if self.names > self.most_names:
-                        largest = largest_folder(dict.fromkeys([*self.copies, self.current_path], 1))
-                        raise ScanFailedError(f"more than {self.most_names} names, most in {largest}")
-                    copy = self._reuse_file(walked)
-                    if copy is None:
-                        copy = self._copy(walked, in_memory)
-                    if copy:
-                        self.copies[walked.path] = copy
+            for walked in entries:
+                self.current_path = walked.path
+                self.names += 1
+                if self.names > self.most_names:
+                    largest = largest_folder(dict.fromkeys([*self.copies, self.current_path], 1))
+                    raise ScanFailedError(f"more than {self.most_names} names, most in {largest}")
+                copy = self._reuse_file(walked)
+                if copy is None:
+                    copy = self._copy(walked, in_memory)
+                if copy:
+                    self.copies[walked.path] = copy
         except OSError as error:
-            raise ScanFailedError(f"{str(error.filename)[:200]}: {error.strerror}") from error
+            raise ScanFailedError.of(error) from error
 
     def reuse_copies_of(self, early_scan: ChangeScan) -> None:
         """Let :meth:`run` adopt those copies of a finished scan whose files have not changed since."""

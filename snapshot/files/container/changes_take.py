@@ -1,7 +1,8 @@
 """Copies what a container has written, as of the instant of its snapshot.
 
 The files lie in "areas": the writable mounts that vanish with the container, such as its overlay and its
-/dev/shm (:mod:`.areas`). :class:`TakenChanges` scans them three times (:mod:`.changes_scan`):
+/dev/shm (:mod:`.areas`). A wrapped pod's job may have more on volumes that stay behind (:mod:`.volumes`).
+:class:`TakenChanges` scans them three times (:mod:`.changes_scan`):
 
 1. The survey, in preflight, lists the files and reads none. Those at rest are then streamed
    (:mod:`..take.at_rest`). No scan reads a file whose present version has been streamed.
@@ -25,7 +26,13 @@ from typing import TYPE_CHECKING
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container import changes_format
 from cw_snapshot.snapshot.files.container.areas import innermost, of_container
-from cw_snapshot.snapshot.files.container.changes_format import DATA, KEY, ChangesSummary, ChangeType
+from cw_snapshot.snapshot.files.container.changes_format import (
+    DATA,
+    KEY,
+    ChangesSummary,
+    ChangeType,
+    StoredVolume,
+)
 from cw_snapshot.snapshot.files.container.changes_scan import (
     ChangeScan,
     ReadScope,
@@ -35,6 +42,7 @@ from cw_snapshot.snapshot.files.container.changes_scan import (
 )
 from cw_snapshot.snapshot.files.container.changes_walk import root_identity
 from cw_snapshot.snapshot.files.container.hook_changes import written_by_hooks
+from cw_snapshot.snapshot.files.container.volumes.take import KnownPaths, TakenVolumes
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord, with_stat
 from cw_snapshot.snapshot.files.take.at_rest import (
@@ -66,17 +74,22 @@ _SLOW_BYTES = 64 << 20
 """Preflight warns if more than this many bytes of a container's files must be read in the pause. Reading this
 much takes about as long as criu needs for a small job.
 """
-_FIX = "keep these files on a volume or in the image, or delete them"
+_FIX = "keep these files on a shared volume or in the image, or delete them"
 
 
 class ChangesNotCarriedError(CwError):
     """The snapshot can't store the files that the container has written: {why}. The job keeps running.
 
-    Fix: keep these files on a volume or in the image, or delete them.
+    Fix: keep these files on a shared volume or in the image, or delete them.
     """
 
     code = "changes-not-carried"
     exit_code = ExitCode.REFUSED
+
+
+def not_carried(why: str) -> Finding:
+    what = "the snapshot can't store the files that the container has written"
+    return Finding("container-files", Severity.REFUSAL, what, why, _FIX)
 
 
 class TakenChanges:
@@ -92,6 +105,7 @@ class TakenChanges:
         self._writers = JobWriters(time.time_ns())
         self._has_streamed = False
         self._areas = of_container(root)
+        self._volumes = TakenVolumes(root, self._areas)
         available_bytes = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
         self._max_copied_bytes = min(MAX_COPIED_BYTES, available_bytes // _MEMORY_DIVISOR)
         self._cancelled = threading.Event()
@@ -116,14 +130,16 @@ class TakenChanges:
     def _run(self, scan: ChangeScan) -> None:
         try:
             as_its_user(self._root, lambda: scan.run(self._root, self._areas))
+            self._volumes.scan(scan, in_pause=scan.reads is ReadScope.ALL)
         except ScanFailedError as error:
             raise ChangesNotCarriedError(why=str(error)) from error
 
-    def preflight(self, writers: JobWriters | None = None) -> list[Finding]:
+    def preflight(self, writers: JobWriters | None = None, known: KnownPaths | None = None) -> list[Finding]:
         """Return findings about files that the container has written and that a snapshot can't store, or that
         would lengthen the pause. The files are listed, but not read.
 
         :param writers: the files that the job has open or mapped for writing.
+        :param known: tells the job's files on a volume from other people's.
         """
         what = (
             "closed files in an emptyDir, or in a root folder that is not a container runtime's overlay, "
@@ -133,18 +149,18 @@ class TakenChanges:
         findings = [
             Finding("container-files-left", Severity.WARNING, what, point, fix)
             for point in self._areas.left_out
+            if point not in self._volumes.volumes
         ]
         self._writers = writers or self._writers
         self._survey = self._new_scan(ReadScope.NOTHING)
         scan = self._survey
         try:
+            findings += self._volumes.leave_out_others_files(known or KnownPaths())
             self._run(scan)
+        except ScanFailedError as error:
+            return [*findings, not_carried(str(error))]
         except ChangesNotCarriedError as error:
-            what = "the snapshot can't store the files that the container has written"
-            return [
-                *findings,
-                Finding("container-files", Severity.REFUSAL, what, str(error.fields["why"]), _FIX),
-            ]
+            return [*findings, not_carried(str(error.fields["why"]))]
         pause_bytes = sum(scan.read_in_pause.values())
         if pause_bytes > _SLOW_BYTES:
             what = "the container's files that are in memory, or being written, are copied in the pause"
@@ -162,7 +178,7 @@ class TakenChanges:
         )
         resting_bytes = 0 if will_be_streamed else sum(stored_bytes(file.stat) for file in unstreamed)
         return self._summary(
-            self._survey.copies, held=(), size=self._survey.spent + resting_bytes, streams={}
+            self._survey.copies, held=(), used=(), size=self._survey.spent + resting_bytes, streams={}
         )
 
     def stream(self, store: FileStore | None, *, may_flush: bool) -> None:
@@ -205,7 +221,10 @@ class TakenChanges:
             raise PauseSpentError(path=self._pause_scan.current_path) from None
 
     def __contains__(self, path: str) -> bool:
-        return path in self._pause_scan.copies
+        """Return whether a path is stored with an area. A file on a volume needs its usual record too, since
+        the new pod may have the same volume.
+        """
+        return path in self._pause_scan.copies and self._areas.is_stored(path)
 
     def with_stat_at_stop(self, record: FileRecord) -> FileRecord:
         """Return the record of a file that the container has written, with the owner, mtime and inode that
@@ -240,23 +259,38 @@ class TakenChanges:
         """
         return [finding for finding in self._pause_scan.losses() if finding not in self._reported]
 
-    def metadata(self, held: Iterable[str]) -> MetadataParts:
+    def metadata(self, held: Iterable[str], used: Iterable[str] = ()) -> MetadataParts:
         """Return the summary of the files that the container has written, to be added to the tree's metadata.
 
         :param held: the changed files that the job has open or mapped.
+        :param used: all other paths for which the metadata has a record.
         """
         copies = self._pause_scan.copies
         names = sorted({copy.entry.stream for copy in copies.values()} - {""})
         return self._summary(
-            copies, held, self._data_bytes, {name: self._at_rest.sizes[name] for name in names}
+            copies, held, used, self._data_bytes, {name: self._at_rest.sizes[name] for name in names}
         )
 
     def _summary(
-        self, paths: Collection[str], held: Iterable[str], size: int, streams: dict[str, int]
+        self,
+        paths: Collection[str],
+        held: Iterable[str],
+        used: Iterable[str],
+        size: int,
+        streams: dict[str, int],
     ) -> MetadataParts:
         areas = sorted({innermost(path, self._areas.points) for path in paths})
         origin = root_identity(self._root)
-        return {KEY: ChangesSummary(areas, sorted(set(held)), len(paths), size, origin, streams).to_json()}
+        volumes = {
+            point: StoredVolume(identity=volume.identity, since_ns=volume.since_ns, held=[])
+            for point, volume in self._volumes.volumes.items()
+        }
+        for path in sorted(path for path in set(used) if path in paths):
+            point = innermost(path, self._areas.points)
+            if point in volumes:
+                volumes[point]["held"].append(path)
+        summary = ChangesSummary(areas, sorted(set(held)), len(paths), size, origin, streams, volumes)
+        return {KEY: summary.to_json()}
 
     def close(self) -> None:
         """Cancel the thread that scans the container's files, without waiting for it."""

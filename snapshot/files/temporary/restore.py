@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -116,6 +116,10 @@ class RestoredTemporaryFiles:
         self._root = access.root
         self.decisions: list[FileDecision] = []
         self.findings: list[Finding] = []
+
+    def leave_out(self, paths: Collection[str]) -> None:
+        """Skip files that come back with their volume."""
+        self._records = [record for record in self._records if record.path not in paths]
 
     def without_unneeded(
         self, decisions: Sequence[FileDecision], places: Sequence[RequiredPath], files: Sequence[FileRecord]

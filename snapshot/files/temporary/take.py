@@ -121,8 +121,10 @@ class TemporaryFiles:
 
         # What goes into the snapshot.
         self._records: list[FileRecord] = []
-        self._stored: set[str] = set()
+        self.stored: set[str] = set()
         """The paths of the closed files that are stored, or would be."""
+        self.lost: set[str] = set()
+        """The job's outermost files and folders that are not stored whole, or would not be."""
         self._places: list[RequiredPath] = []
         """The folders and FIFOs that a restore makes again."""
         self.findings: list[Finding] = []
@@ -282,7 +284,7 @@ class TemporaryFiles:
             self._began,
             files,
             tmpdirs=self.tmpdirs,
-            closed=self._stored,
+            closed=self.stored,
             shared=self._shared,
         )
 
@@ -367,11 +369,13 @@ class TemporaryFiles:
     def _record_outcome(self, stored: Sequence[ListedEntry]) -> None:
         """Note the folders and the findings of a snapshot that has these closed files."""
         is_own = self._ownership.is_own
-        self._stored = {entry.path for entry in stored}
+        self.stored = {entry.path for entry in stored}
         unstored = [
-            entry for entry in self._closed_files() if is_own(entry.top) and entry.path not in self._stored
+            entry for entry in self._closed_files() if is_own(entry.top) and entry.path not in self.stored
         ]
         unfinished = {path: top for path, top in self._listing.unfinished.items() if is_own(top)}
+        self.lost = {entry.top for entry in unstored if not is_dispensable(entry.path)}
+        self.lost.update(top for path, top in unfinished.items() if not is_dispensable(path))
         lost_count = Counter([*(dirname(entry.path) for entry in unstored), *unfinished])
         self._places = find_places(
             self._ownership, self._listing.entries.values(), stored, lost_count, self._root

@@ -25,6 +25,7 @@ FEATURES = {
     "accelerate",
     "probes", "rdma-by-itself", "hide-gap", "own-inputs", "remembered-addresses", "cluster-status",
     "temporary-files", "set-aside", "slurm-plugin", "wrapped-pods", "kubernetes-label",
+    "pod-volumes",
 }  # fmt: skip
 
 
