@@ -66,11 +66,16 @@ def publish_hook(folder: Path) -> None:
     _copy_sources(_INSTALLED, folder / _COPY)
 
 
+def has_published_hook(folder: Path) -> bool:
+    return all((folder / _COPY / file.relative_to(_INSTALLED)).exists() for file in _INSTALLED.rglob("*.py"))
+
+
 def _copy_sources(source: Path, target: Path) -> None:
     with real_folder(target) as real_target:  # a container with a writable mount could plant links
         for entry in source.iterdir():
             if entry.suffix == ".py":
-                temporary = real_target / f".{entry.name}.new"
+                # The agent and the driver of wrapped pods may start at the same time.
+                temporary = real_target / f".{entry.name}.{os.getpid()}.new"
                 temporary.unlink(missing_ok=True)
                 with temporary.open("xb") as file:
                     file.write(entry.read_bytes())

@@ -214,6 +214,8 @@ class PodRunRecord:
     """No generation has had a higher number. It matters only if the present one's is lower."""
     gpu_variables: dict[str, str] = field(default_factory=dict)
     """They prepare all ranks for the GPU features that the first pod's node allows."""
+    same_step: bool = False
+    """Whether all ranks start with the same-step hook. A rank with it waits for all others at each step."""
     version: Literal[1] = 1
 
     @property

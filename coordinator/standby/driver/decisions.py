@@ -141,9 +141,10 @@ def with_wrapper(record: PodRunRecord, rank: int, *, withholds_exit: bool) -> Po
 def _must_agree(record: PodRunRecord) -> bool:
     """Return whether either all pods of the run must start protected, or none.
 
-    Ranks hang if only some have our NCCL variables, and a webhook that is away leaves pods unwrapped.
+    Ranks hang if only some have our NCCL variables or the same-step hook, and a webhook that is away leaves
+    pods unwrapped.
     """
-    return record.run.gpus and record.run.size > 1
+    return (record.run.gpus or record.same_step) and record.run.size > 1
 
 
 def _first_start(record: PodRunRecord, waited: float, now: float) -> PodStart:

@@ -41,6 +41,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import emp
 from cw_snapshot.coordinator.standby.driver import decisions
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
 from cw_snapshot.coordinator.standby.driver.earlier_work import SavedWorkLookup
+from cw_snapshot.coordinator.standby.driver.same_step import asks_for_same_step
 from cw_snapshot.coordinator.standby.driver.volumes import volume_kinds
 from cw_snapshot.coordinator.standby.unchanged import stop_signal
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal
@@ -267,6 +268,7 @@ class PodRunControl:
         except PolicyFileError:
             return PodRunRecord(run, UnprotectedReason("not-selected", "the policy file is not valid"))
         record = record_by_policy(run, pod_object, policies)
+        record = replace(record, same_step=asks_for_same_step(run, pod_object, self._read(run.owner_path)))
         return replace(record, gpu_variables=self.gpu_variables(run.size)) if run.gpus else record
 
     def _decide(self, pod: AskingPod, record: PodRunRecord, rank: int, began: float) -> PodStartOrder:

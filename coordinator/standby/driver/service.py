@@ -31,7 +31,9 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, plan_launch
 from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
+from cw_snapshot.coordinator.node.same_step.injection import has_published_hook, publish_hook
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.jobs.local import check_name
@@ -123,6 +125,8 @@ class PodDriver:
             LibraryBuilds.publish(
                 make_private_dir(builds_registry(self.settings.state_dir)), folder, native_dir()
             )
+        if not has_published_hook(folder):  # a run's ranks need it whichever agents are away
+            publish_hook(folder)
         QuestionServer("a pod", self._serve, local_socket.credentials, MOST_OF_CONTAINER).start(listener)
 
     def _serve(self, connection: socket.socket) -> None:
@@ -218,6 +222,7 @@ class PodDriver:
             record.job,
             rank,
             record.run.gpus and not _has_only_amd_gpus(pid),
+            labels=with_same_step({}, on=record.same_step),
             has_jax_peers=has_jax_peers,
             is_unchanged=True,
             prepared=record.gpu_variables,
@@ -252,6 +257,8 @@ def _options(record: PodRunRecord, rank: int) -> list[str]:
     ]
     if run.size > 1:
         options.append("--stay")
+    if record.same_step:
+        options.append("--same-step")
     if run.gpus:
         options.append("--gpu")
     # Our restore may have caused the failure for which a pod has stayed, so its owner is not to count that.

@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -47,6 +48,7 @@ def _record_tree(caller: StandbyClient) -> JobRecord:
     host_pid(peer.pid, request.number)  # raises unless that process is the standby's own child
     if request.stay:
         caller.standbys.mark_staying(caller.key, request.trees)
+    labels = with_same_step(target.labels, on=request.same_step)
     audit_action = audit.action(caller.settings, "run", job=job, owner=target.owner)
     with audit_action, job_lock(caller.store.lock_path(job), job):
         unused_incarnation, folder = caller.store.next_incarnation(job)
@@ -59,7 +61,7 @@ def _record_tree(caller: StandbyClient) -> JobRecord:
             folder="",
             log=container_log(folder),
             status=folder / "status.json",
-            labels=as_fleet_job(target.labels) if request.gpu else target.labels,
+            labels=as_fleet_job(labels) if request.gpu else labels,
             owner=target.owner,
             standby=caller.key,
             start_findings=caller.findings,
