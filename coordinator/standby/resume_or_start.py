@@ -73,8 +73,10 @@ def resume_or_start(caller: StandbyClient, gathered: GatheredStandbys, *, is_rol
     """Restore the newest snapshot that works, or else start the job's command."""
     job = caller.job
     incarnation = _NextIncarnation(caller, gathered)
-    resume = _resume_wrapped_pods if caller.request.run else _resume
-    outcome = resume(caller, gathered.silent, partial(incarnation.restore, is_rollback=is_rollback))
+    if caller.request.run:
+        outcome = _resume_wrapped_pods(caller, gathered.silent, incarnation, is_rollback=is_rollback)
+    else:
+        outcome = _resume(caller, gathered.silent, partial(incarnation.restore, is_rollback=is_rollback))
     if not outcome.snapshot:
         if is_rollback:
             from cw_snapshot.coordinator.standby.waiting.recovery_steps import NoRollbackError
@@ -244,12 +246,13 @@ def _resume(
 
 
 def _resume_wrapped_pods(
-    caller: StandbyClient,
-    silent: Sequence[str],
-    bring_back: Callable[[RestoreRequest, Repository], RestoreReport],
+    caller: StandbyClient, silent: Sequence[str], incarnation: _NextIncarnation, *, is_rollback: bool
 ) -> ResumeResult:
     """As :func:`_resume`, for wrapped pods. Only their driver starts them from the beginning."""
     with restoring(caller) as interruption:
+        # Pods stay after a save too, but then no step is lost that a replay could regain.
+        has_lost_steps = is_rollback and not interruption.last_end.is_saved
+        bring_back = partial(incarnation.restore, is_rollback=has_lost_steps)
         outcome = _resume(caller, silent, bring_back, interruption)
         if outcome.objection and outcome.objection.cause is OutcomeCause.OWN_CHECKPOINT:
             start_anew(caller, outcome.objection)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -335,10 +336,23 @@ def test_a_newer_own_checkpoint_starts_the_run_anew_at_once(run, agent, tmp_path
     run.stop("b")
     monkeypatch.setattr(resume_or_start, "_resume", resume)
     with pytest.raises(RunNotResumedError):
-        resume_or_start._resume_wrapped_pods(agent, (), None)
+        resume_or_start._resume_wrapped_pods(agent, (), mock.Mock(), is_rollback=False)
     assert run.ask("a") == "run"
     assert list(run.record.abandoned) == [agent.job]
     assert outcomes(run, tmp_path) == [("not-saved", "late"), ("started-anew", "own-checkpoint")]
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_only_a_run_that_was_not_saved_gets_a_replay(run, agent, monkeypatch, is_saved):
+    def resume(_caller, _silent, bring_back, _interruption):
+        bring_back()
+        return ResumeResult(agent.job, snapshot="newest")
+
+    run.agent_notes(eviction="saving" if is_saved else "unsaved")
+    monkeypatch.setattr(resume_or_start, "_resume", resume)
+    incarnation = mock.Mock()
+    resume_or_start._resume_wrapped_pods(agent, (), incarnation, is_rollback=True)
+    incarnation.restore.assert_called_once_with(is_rollback=not is_saved)
 
 
 def test_a_start_without_a_snapshot_is_counted_and_excuses_no_failure(run, agent, tmp_path):
