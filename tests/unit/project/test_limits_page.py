@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.standby import request, service
 from cw_snapshot.coordinator.standby.driver.service import MOST_OF_CONTAINER
 from cw_snapshot.coordinator.standby.slurm import service as slurm_service
 from cw_snapshot.snapshot.files.container import changes_take
+from cw_snapshot.snapshot.files.container.volumes import walk
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
 from cw_snapshot.snapshot.files.later import entries, moves
 from cw_snapshot.snapshot.files.libraries import small_inputs
@@ -169,6 +170,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         ],
         "checkpoints that a restore sets aside": [moves.MOST_MOVES],
         "copies of libraries": [defaults.library_copies],
+        "names on a wrapped pod's volume that stays behind": [walk.MOST_NAMES],
         "files that a container has changed": [changes_take.MAX_ENTRIES, changes_take.MAX_BYTES],
         "of those, not streamed": [changes_take.MAX_COPIED_BYTES],
     }
