@@ -232,6 +232,8 @@ class PodRunRecord:
     """They prepare all ranks for the GPU features that the first pod's node allows."""
     first_pods: dict[str, FirstPods] = field(default_factory=dict)
     """By the name of each of its Jobs that has no retries, but a failure policy that admission has added."""
+    same_step: bool = False
+    """Whether all ranks start with the same-step hook. A rank with it waits for all others at each step."""
     version: Literal[1] = 1
 
     @property

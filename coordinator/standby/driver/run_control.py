@@ -42,8 +42,11 @@ from cw_snapshot.coordinator.standby.driver import decisions
 from cw_snapshot.coordinator.standby.driver.attempts import STATUS_SECONDS, PodAttempt, PodOfJob
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
 from cw_snapshot.coordinator.standby.driver.earlier_work import SavedWorkLookup
+from cw_snapshot.coordinator.standby.driver.same_step import asks_for_same_step
+from cw_snapshot.coordinator.standby.driver.volumes import volume_kinds
 from cw_snapshot.coordinator.standby.unchanged import stop_signal
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal
+from cw_snapshot.snapshot.files.container.volumes.rules import VolumeKind
 
 _log = logging.getLogger(__name__)
 _SYSTEM_INITS = ("init", "systemd")
@@ -188,6 +191,10 @@ class PodRunControl:
         record = self.documents.find(pod.namespace, pod.run)
         return record is not None and record.job == pod.job and stop_signal.run_returns(record.generation)
 
+    def volumes_of(self, pod: AskingPod) -> dict[str, VolumeKind]:
+        pod_object = self._read(pod_path(pod.namespace, pod.name))
+        return volume_kinds(pod_object) if pod_object else {}
+
     def note_end(self, pod: AskingPod) -> None:
         is_deleted = _is_deleted(self._read(pod_path(pod.namespace, pod.name)))
         mark_ended = partial(stop_signal.at_own_end, now=runtime.time(), is_deleted=is_deleted)
@@ -301,6 +308,7 @@ class PodRunControl:
         except PolicyFileError:
             return PodRunRecord(run, UnprotectedReason("not-selected", "the policy file is not valid"))
         record = record_by_policy(run, pod_object, policies)
+        record = replace(record, same_step=asks_for_same_step(run, pod_object, self._read(run.owner_path)))
         return replace(record, gpu_variables=self.gpu_variables(run.size)) if run.gpus else record
 
     def _decide(self, pod: AskingPod, record: PodRunRecord, rank: int, began: float) -> PodStartOrder:

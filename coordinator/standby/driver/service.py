@@ -32,7 +32,9 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, plan_launch
 from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
+from cw_snapshot.coordinator.node.same_step.injection import has_published_hook, publish_hook
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.jobs.local import check_name
@@ -49,9 +51,11 @@ from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal, question_seconds
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
+from cw_snapshot.snapshot.files.container.volumes.marks import declare_volumes
 from cw_snapshot.snapshot.files.library_builds import BUILDS, CURRENT, LibraryBuilds
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
 from cw_snapshot.snapshot.runtimes import lookup
 
@@ -125,6 +129,8 @@ class PodDriver:
             LibraryBuilds.publish(
                 make_private_dir(builds_registry(self.settings.state_dir)), folder, native_dir()
             )
+        if not has_published_hook(folder):  # a run's ranks need it whichever agents are away
+            publish_hook(folder)
         QuestionServer("a pod", self._serve, local_socket.credentials, MOST_OF_CONTAINER).start(listener)
 
     def _serve(self, connection: socket.socket) -> None:
@@ -196,12 +202,23 @@ class PodDriver:
             return _unprotected_start(pod), []
         if record is None:
             return f"{order.answer} {order.rest}" if order.rest else order.answer, []
+        is_first_order = not pod.run and order.answer in (PodStart.RUN, PodStart.RESUME)
+        if is_first_order:
+            self._declare_volumes(pod, pid)
         items = _options(record, order.rank)
         if order.answer is PodStart.RUN:
             environment = environment_of(pid)
             variables = self._variables(record, order.rank, pid, environment, has_jax=question.has_jax)
             items += [f"{name}={value}" for name, value in variables.items() - environment.items()]
         return f"{order.answer} {rest_seconds(record.run.size)}", items
+
+    def _declare_volumes(self, pod: AskingPod, pid: int) -> None:
+        kinds = self.control.volumes_of(pod)
+        try:
+            if kinds:
+                declare_volumes(ContainerRoot(pid), kinds)
+        except OSError as error:  # the job starts all the same
+            _log.warning("pod %s/%s: takes won't store its volumes: %s", pod.namespace, pod.name, error)
 
     def _variables(
         self, record: PodRunRecord, rank: int, pid: int, environment: Mapping[str, str], *, has_jax: bool
@@ -212,6 +229,7 @@ class PodDriver:
             record.job,
             rank,
             record.run.gpus and not _has_only_amd_gpus(pid),
+            labels=with_same_step({}, on=record.same_step),
             has_jax_peers=has_jax_peers,
             is_unchanged=True,
             prepared=record.gpu_variables,
@@ -257,6 +275,8 @@ def _options(record: PodRunRecord, rank: int) -> list[str]:
     ]
     if run.size > 1:
         options.append("--stay")
+    if record.same_step:
+        options.append("--same-step")
     if run.gpus:
         options.append("--gpu")
     # Our restore may have caused the failure for which a pod has stayed, so its owner is not to count that.
