@@ -10,6 +10,8 @@ import signal
 import socket
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import timedelta
+from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -17,7 +19,9 @@ from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveSta
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import RunGeneration
+from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, SaveResult, save_unchanged_job
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
 from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
@@ -27,18 +31,29 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import label, merge_similar
 
 _FOLLOW_SECONDS = 2.0
+_POD_LIMIT = timedelta(seconds=2)
 _ANSWER_SECONDS = 0.7
 """From a pod's turn to ask its driver until its job has the signal."""
 _SIGNAL_SECONDS = 3.0
 """How long a saved run stays paused at most, until its pods have their signal."""
 
 
-def own_notice(caller: StandbyClient, signalled_at: float) -> StopNotice:
-    """Return the notice as this node sees it without the API server."""
+def read_own_pod(caller: StandbyClient) -> Any:
+    """Return the caller's pod as the API server has it; None if that does not answer soon."""
+    with dropping(CwError):
+        store = PodRunDocuments.of(caller.settings).store
+        if isinstance(store, KubernetesStore):
+            path = pod_path(caller.container.namespace, caller.container.pod)
+            return replace(store.api, limit=_POD_LIMIT).get(path, dict, cached=False)
+    return None
+
+
+def own_notice(caller: StandbyClient, signalled_at: float, pod: Any = None) -> StopNotice:
+    """Return the notice as this node sees it. Without the pod, a handler gets the shortest that occurs."""
     request = caller.request
     number = request.stop_signal or signal.SIGTERM
     has_handler = pod_has_handler(caller.settings.state_dir, caller.job, caller.tree, caller.key, number)
-    return notice_of(PodSignal(signalled_at, has_handler, request.grace.total_seconds()), None, {})
+    return notice_of(PodSignal(signalled_at, has_handler, request.grace.total_seconds()), pod, {})
 
 
 def tell_limit(caller: StandbyClient, notice: StopNotice) -> None:

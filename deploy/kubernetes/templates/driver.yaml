@@ -42,7 +42,8 @@ spec:
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: CW_SNAPSHOT_LOG_LEVEL, value: info}
-          resources: {requests: {cpu: 10m, memory: 128Mi}}
+          # On a busy node the request is its share of the CPU, and an evicted pod waits only 5 s for its answer.
+          resources: {requests: {cpu: 100m, memory: 128Mi}}
           # Kubernetes lets only a privileged container mount for the node.
           securityContext: {privileged: true}
           volumeMounts:

@@ -32,6 +32,7 @@ class TableApi:
     file: Path | None = None
     """Replaces `objects` at each request."""
     limit: object = None
+    host: str = "table"
 
     def get(self, path, parse=dict, **_):
         objects = json.loads(self.file.read_text()) if self.file else self.objects
