@@ -166,10 +166,13 @@ class ShapedJob:
     def _conditions(self) -> set[str]:
         return set(conditions(json.loads(self.team.kubectl("get", self.shape.kind, "llama", "-o", "json"))))
 
+    def has_left(self) -> bool:
+        return self._evicted not in [pod["metadata"]["uid"] for pod in self.team.all_pods()]
+
     def is_over(self) -> bool:
         """Let the job end once its evicted pod is gone, and return whether its owner has ended."""
         if not (self.team.data / "end").exists():
-            if self._evicted in [pod["metadata"]["uid"] for pod in self.team.all_pods()]:
+            if not self.has_left():
                 return False
             (self.team.data / "end").touch()
         return bool(self._conditions() & {SUCCESS[self.shape.kind], "Failed"})
@@ -201,8 +204,11 @@ def evict_all(
     with suppress(AssertionError):  # the caller judges them
         until("all are judged", lambda: reasons() == [shape.reason for shape in shapes], 180)
     said = reasons()
+    # One save at a time: the three nodes share this machine's few cores, and a pod waits 5 s for an answer.
     for job in jobs:
         job.evict_first_rank()
+        if job in ours:
+            until("its pod is gone", job.has_left)
 
     def are_over() -> bool:
         jobs[:] = [job for job in jobs if not job.is_over()]
