@@ -107,10 +107,11 @@ def preempt(
     at_notice = {job: len(job.lines()) for job in jobs}
     urgent = site.submit("sleep 900", *options, user=OTHER_USER)
     site.wait("the urgent job runs", lambda: slurm.state(urgent) == "RUNNING", 400)
-    slurm.run("scontrol", "update", f"NodeName={NEW_NODES}", "State=RESUME")
+    # Before they have nodes: a job whose delay has passed would start between two of these commands.
     waiting = {job: len(job.lines()) for job in jobs if states()[job.id] == "PENDING"}
     for job in waiting:
         start_now(slurm, job.id)
+    slurm.run("scontrol", "update", f"NodeName={NEW_NODES}", "State=RESUME")
 
     def all_go_on() -> bool:
         now = states()
