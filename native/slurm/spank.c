@@ -59,6 +59,15 @@ static int choose(int value, const char *word, int remote)
 	return -1;
 }
 
+/* The name is matched alone, and by a plain pattern: a repeated group makes fnmatch recurse for each character. */
+static int is_image_option(const char *variable)
+{
+	char name[256];
+
+	snprintf(name, sizeof(name), "%.*s", (int)strcspn(variable, "=") + 1, variable);
+	return !fnmatch("*_SPANK_OPTION_*_container_image=", name, 0);
+}
+
 /* Slurm passes the options of all plugins in the job's environment, and soon removes some of those variables. */
 static void note_image(spank_t spank)
 {
@@ -68,7 +77,7 @@ static void note_image(spank_t spank)
 		return;
 	spank_getenv(spank, "PWD", folder, sizeof(folder));
 	for (; variables && *variables; variables++)
-		if (!fnmatch("*([A-Z_])_SPANK_OPTION_+([a-z_])_container_image=*", *variables, FNM_EXTMATCH)) {
+		if (is_image_option(*variables)) {
 			const char *name = strchr(*variables, '=') + 1;
 			snprintf(image, sizeof(image), "%s%s%s", *name == '.' ? folder : "", *name == '.' ? "/" : "", name);
 		}

@@ -25,9 +25,16 @@ struct search {
 	int is_risky;
 };
 
+/* No pattern may repeat a group: fnmatch would recurse for each character, and a long word overflow the stack. */
 static int matches(const char *pattern, const char *word)
 {
 	return !fnmatch(pattern, word, FNM_EXTMATCH);
+}
+
+/* For example `-w` or `-cw`, among the short options that take no value. */
+static int has_short_form(const char *word)
+{
+	return *word == '-' && strchr(word, 'w') && !word[1 + strspn(word + 1, "cCefipuw")];
 }
 
 static int has_mount_points(const char *folder)
@@ -46,7 +53,7 @@ static void end_options(struct search *search)
 
 static void read_word(struct search *search, const char *word)
 {
-	int is_long_form = matches("?(*=)--writable?(=true)", word);
+	int is_long_form = matches("--writable?(=true)", word) || matches("*=--writable?(=true)", word);
 
 	if (matches("@(APPTAINER|SINGULARITY)_WRITABLE=*", word))
 		search->is_risky = 1;
@@ -56,7 +63,7 @@ static void read_word(struct search *search, const char *word)
 	} else if (!search->is_in_options) {
 		/* It may be put into a variable. `-w` means too many other things for that. */
 		search->is_risky |= is_long_form;
-	} else if (is_long_form || matches("-*([cCefipu])w*([cCefipu])", word)) {
+	} else if (is_long_form || has_short_form(word)) {
 		search->lacks_image = 1;
 	} else if (search->lacks_image && has_mount_points(word)) {
 		search->lacks_image = 0;
