@@ -86,3 +86,5 @@ def replace_kubernetes(proc: Path) -> None:
     driver.install_standby = _nothing
     driver.native_dir = Path
     driver.LibraryBuilds = SimpleNamespace(publish=_nothing)
+    driver.publish_hook = _nothing
+    driver._has_gpu_devices = _returning(False)  # or it would look at a real process with that pid
