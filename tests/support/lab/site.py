@@ -124,6 +124,14 @@ def apt_get(*words: str) -> None:
         shutil.copy(str(shutil.which("etcd")), "/var/lib/etcd")
 
 
+def _stop(pid: int) -> None:
+    os.kill(pid, signal.SIGTERM)
+    deadline = time.monotonic() + 120
+    while Path(f"/proc/{pid}/exe").exists():
+        assert time.monotonic() < deadline, f"pid {pid} ignores SIGTERM"
+        time.sleep(0.1)
+
+
 def systemctl(*words: str) -> None:
     """Run a unit's ExecStartPre and ExecStart, with its User, Environment and EnvironmentFile."""
     *verb, name = words
@@ -131,8 +139,10 @@ def systemctl(*words: str) -> None:
     assert PACKAGES[name] in _INSTALLED.read_text(), f"{name} is not installed"
     pid_file = Path(os.environ["LOGS"], f"{name}.pid")
     if pid_file.exists() and Path(f"/proc/{pid_file.read_text()}/exe").exists():
-        assert verb != ["restart"], f"{name} runs"
-        return
+        if verb != ["restart"]:
+            return
+        assert name != "etcd", "a restart of all members at once would take the store away"
+        _stop(int(pid_file.read_text()))
     unit = ETCD_UNIT if name == "etcd" else (PROJECT / f"deploy/{name}.service").read_text()
     unit = unit.replace("\\\n", "").replace("%H", os.uname().nodename)
     unit = unit.replace("/usr/bin/cw-snapshot", f"{sys.prefix}/bin/cw-snapshot")
