@@ -21,6 +21,17 @@ from tests.support.kubernetes.pods import node_of
 # The limit includes the start of the cluster.
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
+_BINDS_FIRST_ADDRESS = """
+import os, socket, time
+first = bound = os.environ["POD_IP"]
+while bound == first:
+    time.sleep(0.5)
+    with socket.create_server((first, 0)) as server:
+        bound = server.getsockname()[0]
+print(first, bound, file=open("/data/bound", "w"), flush=True)
+time.sleep(1000)
+"""
+
 
 @pytest.mark.quick("kubernetes-label")
 def test_an_unchanged_job_goes_on_after_a_preemption_and_a_nodes_death(labelled) -> None:
@@ -69,3 +80,16 @@ def test_a_job_without_retries_resumes_after_an_eviction_or_fails_as_it_would_ha
     assert len(failing.all_pods()) == 1
     assert (observed.data / "starts").read_text() == "\n"
     assert "allows no retry" in observed.events("NotResumed")
+
+
+def test_a_resumed_job_binds_the_address_of_its_first_pod(labelled) -> None:
+    """Only our BPF programs can translate a `bind`."""
+    team = labelled()
+    (team.data / "bind.py").write_text(_BINDS_FIRST_ADDRESS)
+    team.submit("job", team.template(script="exec python3 /data/bind.py"))
+    team.wait_for_adoption()
+    (first,) = team.pods("Running")
+    evict(team, first)
+    first_address, bound_address = team.written("bound").split()
+    (second,) = team.pods("Running")
+    assert (first_address, bound_address) == (first["status"]["podIP"], second["status"]["podIP"])

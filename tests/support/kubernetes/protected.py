@@ -48,8 +48,9 @@ OWNERS = "trainjobs,leaderworkersets,pytorchjobs,jobsets,cronjobs,jobs"
 class ChartSite:
     """The administrator of a cluster that has the chart."""
 
-    def __init__(self, cluster: Kubernetes) -> None:
+    def __init__(self, cluster: Kubernetes, chart: Path = DEPLOY) -> None:
         self.cluster = cluster
+        self.chart = chart
         self.repository = cluster.folder / "shared/repository"
         self._without_agent: tuple[str, ...] = ()
 
@@ -76,7 +77,7 @@ class ChartSite:
         }
         is_first = not self.repository.exists()
         self.helm(
-            "upgrade", "--install", "cw-snapshot", DEPLOY, "--values=-", given=json.dumps(values | more)
+            "upgrade", "--install", "cw-snapshot", self.chart, "--values=-", given=json.dumps(values | more)
         )
         add_checkout(cluster)
         if is_first:
@@ -113,9 +114,9 @@ class ChartSite:
             self.wait_until_whole()
 
     @contextmanager
-    def ignoring_disruptions(self) -> Iterator[None]:
-        """Set the chart's `ignoreDisruptions` during the block."""
-        self.install(ignoreDisruptions=True)
+    def ignoring_disruptions(self, **more: object) -> Iterator[None]:
+        """Set the chart's `ignoreDisruptions`, and `more` values, during the block."""
+        self.install(ignoreDisruptions=True, **more)
         self.wait_for_job_admission(adds_policy=True)
         try:
             yield
