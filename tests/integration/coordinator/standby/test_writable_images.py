@@ -65,7 +65,7 @@ def test_no_script_crashes_or_stalls_the_search(driver, tmp_path):
     words = " ".join([*SPARED, *MOUNTED, *FILES.values(), "drawn.sh fifo.sh"]).encode().split()
     words += [b"x" * 5000, b"-" + b"c" * 5000 + b"wx", b"=" * 50_000, b"-" + b"w" * 5000]
     for seed in range(200):
-        draw = random.Random(seed)
+        draw = random.Random(seed)  # noqa: S311
         pieces = [
             draw.choice(words) + draw.choice([b" ", b" ", b"\n", b"", draw.randbytes(2)])
             for _ in range(draw.randrange(100))
