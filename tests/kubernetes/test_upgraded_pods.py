@@ -1,4 +1,4 @@
-"""Wrapped pods that release c2abaf65 has started or saved are saved and resumed after an upgrade."""
+"""Wrapped pods that release c2abaf65 has started or saved go on after an upgrade of its chart and code."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.release import RELEASES
 from tests.release.installation import Installation, build_release
 from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import running, until
-from tests.support.kubernetes.deployment import name_of
+from tests.support.kubernetes.deployment import DEPLOY, name_of
 from tests.support.kubernetes.disruptions import assert_no_step_is_lost_or_repeated, start, stepping
 from tests.support.kubernetes.protected import ChartSite, LabelledTenant
 from tests.support.kubernetes.twin_steps import TwinSteps
@@ -31,12 +31,12 @@ def installation(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> Installation
 
 
 @pytest.fixture
-def site(installation: Installation, tmp_path: Path) -> Iterator[ChartSite]:
+def site(installation: Installation, lasting: Path, tmp_path: Path) -> Iterator[ChartSite]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "prefix", str(installation.python.parents[1]))
         images.build(tmp_path / "images")
     with running(tmp_path, admission_policies=True) as cluster:
-        site = ChartSite(cluster)
+        site = ChartSite(cluster, lasting / "source/deploy/kubernetes")
         site.install()
         yield site
         logs = ("logs", "--all-containers", "--prefix", "--ignore-errors", "--tail=15")
@@ -69,8 +69,10 @@ def test_started_and_saved_jobs_go_on_after_an_upgrade(site: ChartSite, installa
     until("it is saved", lambda: not saved.all_pods(), 120)
 
     installation.upgrade()
+    # Both releases' images have one name here, so the upgrade alone would not replace every pod.
     site.cluster.kubectl("delete", "pods", "-n", "cw-snapshot", "--all", "--now")
-    site.wait_until_whole()
+    site.chart = DEPLOY
+    site.install()
 
     saved.suspend("job", False)
     TwinSteps(saved.data).wait_for(2)
