@@ -72,7 +72,7 @@ def evict(team, pod):
 
 def finish(team, kind):
     (team.data / "slow").unlink()
-    team.kubectl("wait", f"--for=condition={SUCCESS[kind]}", f"{kind}/llama", "--timeout=120s")
+    team.kubectl("wait", f"--for=condition={SUCCESS[kind]}", f"{kind}/llama", "--timeout=300s")
 
 
 def assert_no_step_is_lost_or_repeated(team, size):

@@ -1,4 +1,4 @@
-"""A job with all that Google's recipes for large machines ask for, around a real torchrun."""
+"""A real torchrun, in a JobSet with all that Google's recipes for large machines ask for."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import pytest
 
 from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import until
-from tests.support.kubernetes.deployment import host_folders, losses
+from tests.support.kubernetes.deployment import host_folders, losses, name_of, on_node
 from tests.support.kubernetes.disruptions import dead, drain, finish, stepping
 from tests.support.kubernetes.pods import APART, node_of
+from tests.support.kubernetes.protected import LabelledTenant
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(2400)]
 
@@ -31,15 +32,16 @@ model() {{
 model download
 {sys.executable} -m torch.distributed.run --nnodes=2 --nproc-per-node=1 --node-rank=$JOB_COMPLETION_INDEX \\
     --master-addr=llama-workers-0-0.llama --master-port=29500 \\
-    {images.CHECKOUT}/examples/train_ddp.py --out /data --steps 200 --slow-while /data/slow
+    {images.CHECKOUT}/examples/train_ddp.py --out /data --steps 1500 --slow-while /data/slow
 model check
 """
 
 
-def submit(team, labels):
+def submit(team, labels=(), annotations=()):
     team.allow_any_pod()
     template = team.template(2, _SCRIPT)
     template["metadata"]["labels"] |= labels
+    template["metadata"]["annotations"] = dict(annotations)
     spec = template["spec"]
     container = spec["containers"][0]
     volumes, mounts = host_folders(sorted({"/usr", sys.base_prefix, str(images.CHECKOUT)}))
@@ -57,16 +59,23 @@ def submit(team, labels):
     team.submit("jobset", template, replicatedJobs=[{"name": "workers", "template": {"spec": job}}])
 
 
-def test_a_privileged_job_set_with_host_network_no_retries_and_5_gib_survives(site, labelled) -> None:
-    twin = labelled()
-    submit(twin, {"cw-snapshot/protect": "false"})
-    stepping(twin, 2)
-    finish(twin, "jobset")
+@pytest.fixture(scope="module")
+def undisturbed(site):
+    twin = LabelledTenant(site, "torchrun-twin")
+    try:
+        submit(twin, {"cw-snapshot/protect": "false"})
+        stepping(twin, 2)
+        finish(twin, "jobset")
+    finally:
+        twin.remove()
+    return losses(twin.data)
 
+
+def test_privileged_with_host_network_no_retries_and_5_gib_it_survives(site, labelled, undisturbed) -> None:
     team = labelled("eager")
     (team.data / "model.py").write_text(_MODEL)
     with site.ignoring_disruptions():
-        submit(team, {})
+        submit(team)
         until("it has downloaded", lambda: losses(team.data), 600)
     first = stepping(team, 2)
     until("it is protected", lambda: [job["code"] for job in team.fleet().values()] == [""], 600)
@@ -79,8 +88,28 @@ def test_a_privileged_job_set_with_host_network_no_retries_and_5_gib_survives(si
         prove()
         stepping(team, 2, [second[0]])
         finish(team, "jobset")
-    for name, lines in losses(twin.data).items():
+    for name, lines in undisturbed.items():
         assert set(losses(team.data)[name]) == set(lines)
         assert losses(team.data)[name].count(lines[0]) == 1
     downloaded, restored = (team.data / "digests").read_text().split()
     assert downloaded == restored
+
+
+def test_with_the_annotation_a_nodes_death_costs_no_step(site, labelled, undisturbed) -> None:
+    team = labelled()
+    with site.ignoring_disruptions():
+        submit(team, annotations={"cw-snapshot/same-step": "true"})
+        survivor, lost = stepping(team, 2)
+    # Not by a schedule: steps can't be skipped from a snapshot that is older than the first one.
+    team.wait_for_adoption()
+    on_node(team.cluster, node_of(survivor), "take", f"{team.name}.{team.records()[0]['run']['name']}")
+    stepping(team, 2)
+    with dead(team, node_of(lost)) as prove:
+        prove()
+        until("it skips", lambda: "skips to step" in team.kubectl("logs", name_of(survivor)))
+        stepping(team, 2, [lost])
+        assert "not the same step" not in team.kubectl("logs", name_of(survivor))
+        finish(team, "jobset")
+    for name, lines in undisturbed.items():
+        assert losses(team.data)[name][-1] == lines[-1]
+        assert set(losses(team.data)[name]) == set(lines)
