@@ -19,7 +19,7 @@ from cw_snapshot.storage.backends.clouds.errors import CloudCertificateError, Cl
 from cw_snapshot.storage.backends.urls import CloudPackagesMissingError, backend_modules, open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import BucketNotFoundError, StoreUnreachableError, UnsupportedUrlError
-from tests.support.s3.clouds import Cloud, address, serve
+from tests.support.s3.clouds import AzureBlob, Cloud, GoogleJson, address, serve
 from tests.support.s3.proxy import Close, Cut, Fault, Proxy, Status, Swallow, proxy_to
 from tests.support.s3.servers import BUCKET
 
@@ -61,6 +61,23 @@ def test_no_passing_fault_changes_an_answer(backend: Backend, proxy: Proxy) -> N
             proxy.inject(fault)
             assert call() == expected, vars(fault)
             assert proxy.left == 0
+
+
+def test_an_upload_that_is_damaged_on_its_way_is_sent_again(backend: Backend, monkeypatch) -> None:
+    flips = [b"y", b"y"]
+
+    def damaging(answer):
+        def damage(self, path):
+            if flips and b"x" * 100 in self.body:
+                self.body = self.body.replace(b"x" * 100, b"x" * 99 + flips.pop())
+            return answer(self, path)
+
+        return damage
+
+    for dialect in (GoogleJson, AzureBlob):
+        monkeypatch.setattr(dialect, "answer", damaging(dialect.answer))
+    backend.put("b", b"x" * 100)
+    assert (backend.get_range("b"), flips) == (b"x" * 100, [])
 
 
 def test_a_proxys_own_page_is_no_empty_listing(backend: Backend, proxy: Proxy) -> None:

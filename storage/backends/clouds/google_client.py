@@ -187,9 +187,11 @@ class GoogleClient:
         if status == HTTPStatus.NOT_FOUND:
             raise BucketNotFoundError(store=address.location, bucket=address.bucket)
         if status >= 300:
-            raise kind_of_status(status)(
-                store=address.location, what=f"status {status} {_reason(body)}".strip()
-            )
+            reason = _reason(body)
+            # Google has no error code of its own for an upload that was damaged on its way.
+            is_damaged = status == HTTPStatus.BAD_REQUEST and "calculated CRC32C" in reason
+            error_class = StoreUnreachableError if is_damaged else kind_of_status(status)
+            raise error_class(store=address.location, what=f"status {status} {reason}".strip())
         is_download = "alt" in query  # other answers are JSON, which shows by itself whether it is whole
         if is_download and not announces_end(answer.headers):
             raise StoreUnreachableError(store=address.location, what="the answer broke off")
