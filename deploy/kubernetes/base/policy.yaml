@@ -1,5 +1,4 @@
 version: 1
-prune: false  # every node has a runner; run `cw-snapshot repo prune` from one place
 policies:
   # The jobs of labelled namespaces, with the schedule and retention of deploy/slurm-policy.yaml.
   - name: unchanged
