@@ -85,7 +85,8 @@ def for_each(folder: Path, kind: str, hosts: Collection[str] | None, line: str) 
     :param hosts: None for all.
     """
     listing = f"ls {quote(str(folder / kind))}" if hosts is None else f"printf '%s\\n' {' '.join(hosts)}"
-    return f"{listing} | xargs -P 32 -I{{}} {line}"
+    # xargs gives up all other hosts at the status 255, with which ssh reports a host that is down.
+    return f"""{listing} | xargs -P 32 -I{{}} sh -c '"$@" || exit 1' - {line}"""
 
 
 def copy_command(folder: Path, kind: str, hosts: Collection[str] | None = None, *, new: bool = False) -> str:
