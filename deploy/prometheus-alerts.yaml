@@ -74,6 +74,14 @@ groups:
         annotations:
           summary: "a notice would send jobs back to their last snapshot; they need a grace time of {{ $value }} s"
           description: "Raise Slurm's GraceTime, or the chart's `saveSeconds`. `cw-snapshot cluster status` names the jobs."
+      - alert: PruneFails
+        # Two prunes in a row.
+        expr: cw_snapshot_prune_failing > 0
+        for: 90m
+        labels: {severity: warn}
+        annotations:
+          summary: "the repository is not pruned, so it grows with every snapshot"
+          description: "`cw-snapshot cluster status` has the error."
       - alert: PolicyRunnerDown
         expr: up{job="cw-snapshot"} == 0
         for: 5m
@@ -127,7 +135,8 @@ groups:
           summary: "the agent of {{ $labels.node }} does not answer"
           description: "`cw-snapshot cluster status` shows whether a job is affected."
       - alert: NoFreeSpare
-        expr: cw_snapshot_free_spares == 0
+        # Only a job that a policy recovers or migrates needs one. A scheduler keeps all other nodes busy.
+        expr: cw_snapshot_free_spares == 0 and on() (cw_snapshot_recovery_tries_left or cw_snapshot_moves_left)
         for: 2m
         labels: {severity: warn}
         annotations:

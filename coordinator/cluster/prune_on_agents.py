@@ -2,7 +2,8 @@
 
 Each agent prunes one folder at a time. An agent that fails gets no more, and its folder goes to another
 agent. Agents never prune with the option `alone`, so two prunes of one folder are safe, and a silent agent
-need not be proved dead. At the end, this process prunes the folders that no agent has pruned.
+need not be proved dead. At the end, this process prunes the folders that no agent has pruned, and those
+in which an agent was not allowed to delete: nodes may have keys that only add.
 """
 
 from __future__ import annotations
@@ -64,6 +65,8 @@ class FolderPruneDispatcher:
                     if failures[folder] < _TRIES:
                         waiting.append(folder)
                     return
+                if folder_result.retained:
+                    continue
                 with self._lock:
                     total.add(folder_result)
                     unpruned.remove(folder)

@@ -136,6 +136,10 @@ _CLUSTER = {
         "kind",
         "scope",
     ),
+    "prune_failing": MetricHelp(
+        "1 if the last prune has failed, or was not allowed to delete anything. Only the runner that prunes "
+        "exports it."
+    ),
     "free_spares": MetricHelp(
         "Spares that answer, are idle and in service. See docs/guides/healing.md#spare-nodes."
     ),

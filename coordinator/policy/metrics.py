@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor, La
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.decisions import migrations_left
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
-from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask
+from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, JobStats, PolicyJobState, PolicyTask
 from cw_snapshot.coordinator.policy.metric_help import counter, gauge
 
 _GAUGES = (
@@ -79,6 +79,9 @@ class PolicyMetrics:
         families = [
             *_snapshot_families({job: job_states[job] for job in sorted(watched)}, self._recoverable())
         ]
+        if REPOSITORY in job_states:
+            is_failing = PolicyTask.PRUNE.value in job_states[REPOSITORY].stats.failing
+            families.append(gauge("prune_failing", is_failing))
         families += _healing_families(self._supervisors)
         families.append(_obstacle_family({job: job_states[job].stats for job in watched}, self._supervisors))
         families += _expiry_families(self._expiries())

@@ -42,6 +42,7 @@ from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, Finding, label, merge_similar
 from cw_snapshot.snapshot.gpu.offer import COSTS
 from cw_snapshot.storage.catalog.owners import latest
+from cw_snapshot.storage.errors import StoreNotPermittedError
 from cw_snapshot.storage.format.commit import snapshot_time
 
 _RETENTION_ARGV = python_module("cw_snapshot.coordinator.policy.keeping")
@@ -83,6 +84,19 @@ def _refusal_in(report: OperationResultJson) -> str:
         if "needs_node" in facts
     ]
     return obstacles[0][:_LONGEST_REFUSAL] if obstacles else ""
+
+
+def _prune_failure(completed: CommandResult) -> tuple[str, str] | None:
+    """Return the error code and the message of a prune that has failed, or was allowed to free nothing."""
+    if completed.code != ExitCode.OK:
+        return completed.error, "; ".join(completed.document.get("problems", [])) or completed.message
+    retained = completed.document.get("retained")
+    if retained and not completed.document.get("freed_bytes"):
+        return StoreNotPermittedError.code, (
+            f"nothing was freed, because the server refuses to delete {retained} objects. Give the policy "
+            "runner keys that may delete, or shorten the bucket's object lock"
+        )
+    return None
 
 
 class TaskExecutor(ABC):
@@ -357,10 +371,11 @@ class CommandTaskExecutor(TaskExecutor):
         completed = await subprocesses.run(
             [*LOW_PRIORITY_CLI_ARGV, *arguments], self._environment_for(rules), _MAINTENANCE_TIMEOUT
         )
-        if completed.code != ExitCode.OK:
-            message = "; ".join(completed.document.get("problems", [])) or completed.message
-            stats.record_failure(PolicyTask.PRUNE.value, completed.error, message)
-            self._log(f"repository: not pruned ({completed.error}): {message}")
+        failure = _prune_failure(completed)
+        if failure:
+            code, message = failure
+            stats.record_failure(PolicyTask.PRUNE.value, code, message)
+            self._log(f"repository: not pruned ({code}): {message}")
             return RunOutcome.FAILED
         stats.record_success(PolicyTask.PRUNE.value)
         if not completed.document.get("skipped"):

@@ -71,10 +71,10 @@ def promtool(tmp_path):
     return tmp_path / "debian/usr/bin/promtool"
 
 
-def assert_alerts(promtool, metrics, expected):
+def assert_alerts(promtool, metrics, expected, *, is_healed=True):
     """Let Prometheus evaluate the shipped rules on ten minutes of these metrics."""
     metrics.renew()
-    series = []
+    series = [{"series": 'cw_snapshot_recovery_tries_left{job_id="train"}', "values": "2+0x10"}] * is_healed
     for sample in (sample for family in metrics.families() for sample in family.samples):
         labels = ",".join(f'{name}="{value}"' for name, value in sample.labels.items())
         series.append({"series": f"{sample.name}{{{labels}}}", "values": f"{sample.value:d}+0x10"})
@@ -132,6 +132,7 @@ def test_both_alerts_fire_once_a_node_is_dead_and_the_last_spare_is_used(engine,
     engine.ok("lab", "kill", "--lab", lab.plan.name, "n2")
     engine.ok("recover", "train")
     assert_alerts(promtool, metrics, ['{alertname="NodeDown", node="n2"}', '{alertname="NoFreeSpare"}'])
+    assert_alerts(promtool, metrics, ['{alertname="NodeDown", node="n2"}'], is_healed=False)
 
 
 @pytest.mark.slow

@@ -9,6 +9,10 @@ import time
 
 import pytest
 
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.prune_on_agents import FolderPruneDispatcher
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
 from tests.lab.conftest import MakeLab
 from tests.support.engine import Engine, eventually
 from tests.support.lab.cache import ONE_EACH, roll_back
@@ -37,11 +41,15 @@ def folders(engine: Engine) -> set[str]:
     return {pack.parent.name for pack in engine.repository.glob("packs/*/*")}
 
 
-def prune_days_later(engine: Engine, *options: str):
-    """Prune on the agents, with all packs and marks older than the grace period."""
+def make_days_old(engine: Engine) -> None:
     earlier = time.time() - 2 * 86400
     for path in [*engine.repository.glob("packs/*/*"), *engine.repository.glob("trash/*/*")]:
         os.utime(path, (earlier, earlier))
+
+
+def prune_days_later(engine: Engine, *options: str):
+    """Prune on the agents, with all packs and marks older than the grace period."""
+    make_days_old(engine)
     return engine.ok("repo", "prune", "--on-agents", "--max-unused", "0%", "--json", *options)
 
 
@@ -62,6 +70,23 @@ def test_agents_prune_and_the_kept_snapshot_goes_on(
     assert [one["snapshot"] for one in engine.ok("list", "--json").json["snapshots"]] == [kept]
     engine.verify_all()
     roll_back(cluster, "n1", "n2")
+
+
+def test_the_command_deletes_what_the_agents_may_not(engine: Engine, make_lab: MakeLab, monkeypatch) -> None:
+    make_large(engine)
+    lab = make_lab(nodes=1, nics=1)
+    engine.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
+    engine.ok("run", "--job-id", "train", "--nodes", "n1", "--", "sleep", "1000")
+    engine.ok("take", "train", "--stop")
+    engine.ok("rm", "latest:train")
+    assert prune_days_later(engine).json["condemned_packs"]
+    make_days_old(engine)
+
+    monkeypatch.setattr(FolderPruneDispatcher, "_ask", lambda *_: PruneResult(retained=1))
+    url = str(engine.repository)
+    dispatcher = FolderPruneDispatcher(Cluster.load(lab.cluster_file), Repository.open(url, []), url, print)
+    result = dispatcher(PruneOptions(folders=tuple(folders(engine))))
+    assert (result.retained, folders(engine)) == (0, set())
 
 
 @pytest.mark.quick("large-repository")

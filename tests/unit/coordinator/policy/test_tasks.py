@@ -20,7 +20,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy import subprocesses, tasks
 from cw_snapshot.coordinator.policy.config.parser import parse_policy
 from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
-from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
+from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, JobStats, PolicyJobState, PolicyTask
+from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
@@ -248,6 +249,17 @@ def test_pruning(bench: Bench) -> None:
     bench.ends["repo"] = CommandResult(7, {"problems": ["a pack is damaged"]})
     assert bench.do(PolicyTask.PRUNE) is RunOutcome.FAILED
     assert bench.stats.message == "prune: a pack is damaged"
+
+
+@pytest.mark.parametrize(("freed", "is_failing"), [(0, True), (1, False)])
+def test_a_prune_that_may_free_nothing_fails_and_is_in_the_metrics(bench: Bench, freed, is_failing) -> None:
+    bench.ends["repo"] = CommandResult(0, {"freed_bytes": freed, "retained": 3})
+    assert (bench.do(PolicyTask.PRUNE) is RunOutcome.FAILED) == is_failing
+    assert ("refuses to delete 3 objects" in bench.stats.message) == is_failing
+    metrics = PolicyMetrics(None)
+    metrics.update({REPOSITORY: PolicyJobState(stats=bench.stats)}, set())
+    (family,) = (family for family in metrics.collect() if family.name == "cw_snapshot_prune_failing")
+    assert family.samples[0].value == is_failing
 
 
 WEBHOOK = "cw_snapshot.coordinator.policy.webhook"
