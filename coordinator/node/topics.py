@@ -66,6 +66,7 @@ ROUTES: dict[str, TopicRoute] = {
     topics.LISTENERS: TopicRoute("node.jobs.listeners:answer", for_users=True),
     topics.RANKS: TopicRoute("node.jobs.rank_states:answer", for_users=True, needs_caller=True),
     topics.REMOVE: TopicRoute("records.jobs.removal:answer", for_users=True, needs_caller=True),
+    topics.RUNNING_TREES: TopicRoute("node.jobs.inventory:running_trees"),
     topics.SOCKETS: TopicRoute("node.jobs.socket_count:of_tree", for_users=True),
     topics.START: TopicRoute("node.jobs.start_checks:answer"),
     topics.TREES: TopicRoute("node.jobs.inventory:trees"),

@@ -51,8 +51,10 @@ POLL_INTERVAL = timedelta(seconds=5)
 """How often the policy runner lists the running jobs and checks whether the policy file has changed."""
 _POLL_CPU_DIVISOR = 100
 """The least ratio of the wait between two polls of the jobs to the CPU time of one poll. 100 keeps polling
-within 1% of a core, however many jobs there are.
+within 1% of a core, up to `_LONGEST_POLL_WAIT`.
 """
+_LONGEST_POLL_WAIT = 30.0
+"""In seconds. However costly a poll is, an edited policy file and the metrics must not wait for minutes."""
 _LAST_TAKE = "last take"
 """The name of the asyncio tasks that take a job before its node is preempted or its time limit ends. When the
 runner shuts down, it cancels other tasks and lets those with this name finish.
@@ -281,7 +283,7 @@ class PolicyRunner:
             await self._poll_once()
         finally:
             cpu_seconds = runtime.process_time() - self.deps.background_cpu() - cpu_before
-            least_wait = cpu_seconds * _POLL_CPU_DIVISOR
+            least_wait = min(cpu_seconds * _POLL_CPU_DIVISOR, _LONGEST_POLL_WAIT)
             interval = self.deps.poll_interval.total_seconds()
             if self.deps.healer and self.deps.healer.active:  # the healer's CPU time was counted too
                 least_wait = min(least_wait, 3 * interval)

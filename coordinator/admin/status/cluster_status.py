@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.cluster.hook_states import READY, readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
+from cw_snapshot.coordinator.cluster.running_trees import trees_of_whole_jobs
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
@@ -74,8 +75,9 @@ def survey(
 
     # Don't wait for the silent nodes again for each job.
     cluster = without_asking(cluster, {name: node.condition.word for name, node in silent_nodes.items()})
+    whole_jobs = trees_of_whole_jobs(running_records, cluster)
     with runtime.thread_pool(JOBS_AT_ONCE) as pool:
-        futures = [pool.submit(_job_or_error, job, cluster, nodes) for job in jobs]
+        futures = [pool.submit(_job_or_error, job, cluster, nodes, whole_jobs.get(job.id)) for job in jobs]
         for future in runtime.as_completed(futures):
             yield future.result()
     yield from witness_warnings(running_records, cluster)
@@ -162,21 +164,26 @@ def _overviews(
     return nodes
 
 
-def _job_or_error(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
+def _job_or_error(
+    job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview], known: TreeAnswers | None
+) -> JobAnswers:
     try:
-        return _ask_about_job(job, cluster, nodes)
+        return _assess_job(job, known or _ask_about_trees(job, cluster, nodes), cluster)
     except Exception as error:  # a damaged record may have any shape
         log_unexpected(error, file_only=True)
         return JobAnswers(job.id, "unknown", errors=[f"job {job.id}: {describe_error(error)}"])
 
 
-def _ask_about_job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
+def _ask_about_trees(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> TreeAnswers:
     """Ask the job's nodes about its trees, except for the nodes that are already known to be silent."""
     nodes_to_ask = {
         tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers
     }
     with cluster.connect(list(nodes_to_ask.values())) as clients:
-        answers = ask_all({tree: clients[node].job_call(job.id, tree) for tree, node in nodes_to_ask.items()})
+        return ask_all({tree: clients[node].job_call(job.id, tree) for tree, node in nodes_to_ask.items()})
+
+
+def _assess_job(job: ClusterJob, answers: TreeAnswers, cluster: Cluster) -> JobAnswers:
     job_answers = _assess_trees(job, answers, cluster)
     if job_answers.state == "running" and wants_same_step(job.labels):
         same_step = readiness(job, cluster)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -20,6 +21,8 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.documents import (
+    HEALING,
+    SCHEDULES,
     LocalPolicyState,
     PolicyStateStorage,
     cluster_documents,
@@ -92,14 +95,14 @@ def _read_records(facts: StatusFacts, settings: Settings, *, on_nodes: bool = Tr
     # `facts.leaders_jobs` and `facts.healable`, which decide what policy state is read for it.
     _read_operations(facts, settings)
     names, active = _job_names(facts, job_records, on_nodes=on_nodes)
-    for name in names:
-        job = facts.find_or_add_job(name)
-        with facts.noting_errors(f"job {name}"):
-            _read_job_record(facts, job_records, job, active=name in active)
-        with facts.noting_errors(f"policy history of {name}"):
-            source = leaders_documents if name in facts.leaders_jobs else local_documents
-            if source:
-                _read_policy_state(facts, job, source)
+    with job_records.cluster.reading_ahead(names) if on_nodes else nullcontext():
+        names = [name for name in names if _has_record(facts, job_records, name, on_nodes=on_nodes)]
+        for name in names:
+            with facts.noting_errors(f"job {name}"):
+                _read_job_record(facts, job_records, facts.find_or_add_job(name), active=name in active)
+    _read_policy_states(facts, [name for name in names if name not in facts.leaders_jobs], local_documents)
+    if leaders_documents:
+        _read_policy_states(facts, sorted(facts.leaders_jobs), leaders_documents)
 
     with facts.noting_errors("network probes"):
         facts.probing = facts.store_usable and is_always_on(settings)
@@ -114,7 +117,7 @@ def _read_records(facts: StatusFacts, settings: Settings, *, on_nodes: bool = Tr
 
 
 def _job_names(facts: StatusFacts, job_records: JobRecords, *, on_nodes: bool) -> tuple[list[str], set[str]]:
-    """Return the jobs whose records are to be read, and the jobs that may be running on nodes."""
+    """Return the jobs whose records are to be looked for, and the jobs that may be running on nodes."""
     jobs_with_operations = filter(None, facts.jobs)  # an operation may name no job
     names = {*job_records.index.jobs(), *job_records.index.recent(), *jobs_with_operations}
     active = set[str]()
@@ -122,7 +125,7 @@ def _job_names(facts: StatusFacts, job_records: JobRecords, *, on_nodes: bool) -
         with facts.noting_errors("jobs on nodes"):
             active = {job.id for job in job_records.cluster.active()}
             names |= active | set(job_records.cluster.recent())
-    return sorted(name for name in names if _has_record(facts, job_records, name, on_nodes=on_nodes)), active
+    return sorted(names), active
 
 
 def _has_record(facts: StatusFacts, job_records: JobRecords, name: str, *, on_nodes: bool) -> bool:
@@ -203,6 +206,14 @@ def _read_local_state(job_records: JobRecords, job: JobOverview) -> JobRecord:
     with dropping(OSError):
         job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
     return record
+
+
+def _read_policy_states(facts: StatusFacts, names: list[str], documents: PolicyStateStorage) -> None:
+    healable = facts.healable.intersection(names)
+    with documents.reading_ahead(SCHEDULES, names), documents.reading_ahead(HEALING, healable):
+        for name in names:
+            with facts.noting_errors(f"policy history of {name}"):
+                _read_policy_state(facts, facts.jobs[name], documents)
 
 
 def _read_policy_state(facts: StatusFacts, job: JobOverview, documents: PolicyStateStorage) -> None:

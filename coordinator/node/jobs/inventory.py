@@ -8,8 +8,16 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, TreesAnswer, TreeStateJson
-from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView, tree_stores
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    JobQuestion,
+    NoQuestion,
+    RunningTreeJson,
+    RunningTreesAnswer,
+    TreesAnswer,
+    TreeStateJson,
+)
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, JobView, tree_stores
 
 
 def trees(_node: str, settings: Settings, question: JobQuestion) -> TreesAnswer:
@@ -24,6 +32,22 @@ def trees(_node: str, settings: Settings, question: JobQuestion) -> TreesAnswer:
         "idle": not any(running_jobs(settings.state_dir)),
         "pods": {str(tree): view.record.labels.get("kubernetes.pod", "") for tree, view in views.items()},
     }
+
+
+def running_trees(_node: str, settings: Settings, _question: NoQuestion) -> RunningTreesAnswer:
+    """Answer the coordinator's question `running-trees`: the trees of all cluster jobs that run here."""
+    running = [
+        RunningTreeJson(
+            job=view.record.id,
+            tree=tree,
+            incarnation=view.record.incarnation,
+            findings=running_findings.to_wire(view),
+        )
+        for tree, store in tree_stores(settings.state_dir).items()
+        for view in store.all_running()
+        if view.state is JobState.RUNNING
+    ]
+    return {"trees": running}
 
 
 def running_jobs(state_dir: Path) -> Iterator[str]:

@@ -62,9 +62,9 @@ class RecentRecords:
             for name, (read_at, job) in self._records.items()
             if name in names and now - read_at < _RECORD_AGE
         }
-        self._records |= {
-            job.id: (now, job) for job in read_records(names - set(self._records), jobs.find) if job
-        }
+        unread = names - set(self._records)
+        with jobs.reading_ahead(unread):
+            self._records |= {job.id: (now, job) for job in read_records(unread, jobs.find) if job}
         return [job for _, job in self._records.values()]
 
 
@@ -187,6 +187,17 @@ def _served_in_store(
     return [job for job in records if job.id not in local_ids]
 
 
+def _not_migrating(store: ClusterJobStore, records: Collection[ClusterJob]) -> list[ClusterJob]:
+    """Leave out the jobs with a migration: `may_run` must see each, to finish one whose command has died."""
+    settled = []
+    with store.reading_ahead(job.id for job in records):
+        for job in records:
+            with dropping(CwError):  # `may_run` reports it
+                if store.open_migration(job.id) is None:
+                    settled.append(job)
+    return settled
+
+
 def _cluster_jobs(
     settings: Settings,
     store: ClusterJobStore,
@@ -204,7 +215,8 @@ def _cluster_jobs(
     from cw_snapshot.coordinator.cluster.agents import Cluster
     from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
     from cw_snapshot.coordinator.cluster.hook_states import policy_view
-    from cw_snapshot.coordinator.cluster.jobs import may_run
+    from cw_snapshot.coordinator.cluster.jobs import findings_of, may_run
+    from cw_snapshot.coordinator.cluster.running_trees import FEW_JOBS, trees_of_whole_jobs
     from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
     cluster = Cluster.load(settings.cluster)
@@ -215,13 +227,15 @@ def _cluster_jobs(
         errors.append(error)
         log(error)
 
+    unseen = [job for job in records if not seen_running(job)]
+    whole_jobs = trees_of_whole_jobs(_not_migrating(store, unseen), cluster) if len(unseen) > FEW_JOBS else {}
     has_surveyed = False
     for job in records:
         with isolate_job_errors(job.id, log):
             # After the first error, find all unreachable nodes at once. Otherwise each job would wait for the
             # same dead node, and delay the takes of all.
             needs_survey = errors and not has_surveyed
-            if needs_survey and not seen_running(job):
+            if needs_survey and not (seen_running(job) or job.id in whole_jobs):
                 has_surveyed = True
                 with dropping(CwError, TypeError):  # a damaged record is reported in its own turn
                     cluster = skipping_unreachable(
@@ -230,6 +244,8 @@ def _cluster_jobs(
             findings: list[Finding] = []
             if seen_running(job):
                 findings = seen_findings(job)
+            elif job.id in whole_jobs:
+                findings = findings_of(job, whole_jobs[job.id])
             # `may_run` asks the job's nodes, and adds what their checks have found to `findings`.
             elif not may_run(store, job, cluster, note_error, findings.extend):
                 continue

@@ -8,8 +8,8 @@ each new leader replaces (see `election.py`). That store is "away" while it is u
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -57,6 +57,10 @@ class PolicyStateStorage(ABC):
 
         :raises NotLeaderError: another runner leads.
         """
+
+    def reading_ahead(self, folder: str, jobs: Iterable[str]) -> AbstractContextManager[None]:
+        """As `ClusterStore.reading_ahead`, for the documents of these jobs."""
+        return nullcontext()
 
     @abstractmethod
     def read_all(self, folder: str) -> dict[str, Any]:
@@ -134,6 +138,9 @@ class SharedPolicyState(PolicyStateStorage):
         with self._failing_fast():
             entry = self._store.get(f"{folder}/{job}.json")
         return entry.document if entry else None
+
+    def reading_ahead(self, folder: str, jobs: Iterable[str]) -> AbstractContextManager[None]:
+        return self._store.reading_ahead([] if self.away else [f"{folder}/{job}.json" for job in jobs])
 
     def write(self, folder: str, job: str, document: Document) -> None:
         """Replace a job's document.

@@ -186,6 +186,20 @@ class RemoveAnswer(TypedDict):
     removed: bool
 
 
+class NoQuestion(TypedDict):
+    """A question about the whole node, which needs no parameter."""
+
+
+class RunningTreeJson(TreeQuestion):
+    incarnation: int
+    findings: str
+    """As in the agent's `JobFacts`."""
+
+
+class RunningTreesAnswer(TypedDict):
+    trees: list[RunningTreeJson]
+
+
 class OlderCopy(JobQuestion):
     """A job that has gone on in other containers while a node was silent."""
 
@@ -211,6 +225,7 @@ RANKS = Topic[RanksQuestion, RanksAnswer]("ranks")
 LISTENERS = Topic[ListenersQuestion, ListenersAnswer]("listeners")
 START = Topic[StartQuestion, StartAnswer]("start")
 TREES = Topic[JobQuestion, TreesAnswer]("trees")
+RUNNING_TREES = Topic[NoQuestion, RunningTreesAnswer]("running-trees")
 CONTAINERS = Topic[JobQuestion, ContainerTreesAnswer]("containers")
 ROLL_BACK = Topic[RollbackQuestion, NoAnswer]("roll-back")
 REMOVE = Topic[RemoveQuestion, RemoveAnswer]("remove")

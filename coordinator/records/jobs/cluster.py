@@ -306,10 +306,18 @@ class ClusterJobStore:
         """
         documents = self._documents
         names = documents.candidates(self._has_ended)
-        running = [job for job in read_records(sorted(names), self._find_any, log) if job and not job.stopped]
+        with self.reading_ahead(names):
+            records = list(read_records(sorted(names), self._find_any, log))
+        running = [job for job in records if job and not job.stopped]
         for job_id in names - {job.id for job in running}:
             documents.unlist(job_id, partial(self._has_ended, job_id))
         return [job for job in running if self._is_visible(job)]
+
+    def reading_ahead(self, jobs: Iterable[str]) -> AbstractContextManager[None]:
+        """Read these jobs' records and migrations with few requests. Within the block they may be as old as
+        its start, so it must decide no write by them.
+        """
+        return self._documents.reading_ahead(list(read_records(jobs, _checked_id)))
 
     def _has_ended(self, job: str) -> bool:
         try:

@@ -14,8 +14,8 @@ import os
 import re
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import PurePosixPath
@@ -177,6 +177,12 @@ class ClusterStore(ABC):
     @abstractmethod
     def health(self) -> StoreHealth:
         """Examine the store. Never raises."""
+
+    def reading_ahead(self, keys: Collection[str]) -> AbstractContextManager[None]:
+        """Read many documents with few requests, if the store can. Within the block, this thread's `get` may
+        return them as they were at its start, so the block must decide no write by them.
+        """
+        return nullcontext()
 
     def forget_hold(self, key: str) -> None:  # noqa: B027
         """Delete what would remain of a hold after its end: the state directory's lock file. The caller must

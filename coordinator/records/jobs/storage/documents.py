@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Literal
 
@@ -133,6 +133,10 @@ class JobDocuments(ABC):
     @abstractmethod
     def candidates(self, has_ended: Callable[[str], bool]) -> set[str]:
         """Return the ids of the jobs that may be running. The cost does not grow with the ended ones."""
+
+    def reading_ahead(self, jobs: Collection[str]) -> AbstractContextManager[None]:
+        """As `ClusterStore.reading_ahead`, for the documents of these jobs."""
+        return nullcontext()
 
     @abstractmethod
     def listed(self) -> set[str]:

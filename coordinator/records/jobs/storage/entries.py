@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -76,6 +76,9 @@ class JobEntries:
         with self.reaching():
             packed, _ = self._read(job)
             return packed.entry
+
+    def reading_ahead(self, jobs: Collection[str]) -> AbstractContextManager[None]:
+        return nullcontext() if self._recent_failure() else self.store.reading_ahead([*map(_key, jobs)])
 
     def last_read(self, job: str) -> JobEntry | None:
         """Return a job's entry without asking the store: the copy on disk, or else the one in memory."""

@@ -13,8 +13,8 @@ deletes its key there, but only if the key still has the version that it had bef
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
@@ -103,6 +103,9 @@ class SharedJobDocuments(JobDocuments):
             # This machine may have a newer form than the store; see `revise_migration`.
             return self._entries.copies.migration(job, document.get("operation")) or document
         return document
+
+    def reading_ahead(self, jobs: Collection[str]) -> AbstractContextManager[None]:
+        return self._entries.reading_ahead(jobs)
 
     def place(self, job: str, kind: DocumentKind) -> str:
         return self._entries.place(job)

@@ -49,7 +49,8 @@ _OPTIONS = (
 _NOT_CONNECTED = re.compile(r"failed to connect to all addresses|DNS resolution|errors resolving|_ALERT_")
 _HUNG_UP = re.compile(r"Unwrap failed|Socket closed|Broken pipe|reset by peer|End of TCP", re.IGNORECASE)
 _ALERT_SECONDS = 2
-_TRANSIENT = re.compile(r"too many requests|auth store is old")
+_TRANSIENT = re.compile(r"too many requests|auth store is old|not supported for learner")
+"""Refusals of one member or one moment. Since etcd 3.6, a learner's has the code of a final one."""
 _NO_MAJORITY = re.compile(r"etcdserver: (no leader|request timed out|leader changed)")
 _OUR_CERTIFICATE = re.compile(r"ALERT_(BAD_CERTIFICATE|UNKNOWN_CA|CERTIFICATE_)")
 _THEIR_CERTIFICATE = re.compile(r"CERTIFICATE_VERIFY_FAILED|[Hh]ostname [Vv]erification|Peer name")

@@ -7,13 +7,14 @@ happens again.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from zlib import crc32
 
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient
 
-PAGE = 256
+PAGE = 1024
 """The most keys that one request lists."""
 _FIRST_PAGE = 16
 """How many keys are asked for while their size is unknown. A part of a large job's record has 700 kB."""
@@ -21,6 +22,8 @@ _PAGE_BYTES = 4 << 20
 """The intended size of an answer. A much larger one arrives so late that the client asks again, which delays
 it further.
 """
+_MOST_STEPS = 128
+"""How many steps a transaction may have, by etcd's default for `--max-txn-ops`."""
 _MARKERS = 64
 """The number of deletion markers. With one, every deletion would make a concurrent creation start again."""
 _AFTER_SLASH = b"0"
@@ -63,6 +66,16 @@ class EtcdKeys:
         """Read a key, linearizably; or as it was at a revision."""
         response = await self._range(api.Range(key=self.name(key), revision=revision))
         return next(iter(response.entries), None)
+
+    async def read_many(self, keys: Sequence[str]) -> dict[str, api.Entry | None]:
+        """Read keys that no range could name without also listing others, such as those of ended jobs."""
+        entries: dict[str, api.Entry | None] = {}
+        for first in range(0, len(keys), _MOST_STEPS):
+            batch = keys[first : first + _MOST_STEPS]
+            result, _ = await self._transact([], [self._read_step(key) for key in batch], [])
+            for key, step in zip(batch, result.results, strict=True):
+                entries[key] = next(iter(step.read.entries), None)
+        return entries
 
     async def read_folder(self, prefix: str) -> dict[str, api.Entry]:
         """Read the keys that begin with `prefix` and have no further slash."""

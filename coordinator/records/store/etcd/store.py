@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from cw_snapshot.coordinator.config.cluster_file import EtcdConfig
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient
@@ -15,6 +17,7 @@ from cw_snapshot.coordinator.records.store.etcd.keys import EtcdKeys
 from cw_snapshot.coordinator.records.store.interface import (
     DOCUMENT_SUFFIXES,
     ClusterStore,
+    ClusterStoreUnreachableError,
     Document,
     Hold,
     StoreConflictError,
@@ -40,11 +43,31 @@ class EtcdStore(ClusterStore):
         self._client = EtcdClient(config)
         self._keys = EtcdKeys(self._client)
         self._holds = EtcdHolds(self._client, self._keys)
+        self._read_ahead: ContextVar[Mapping[str, api.Entry | None]] = ContextVar("read_ahead")
         self.name = self._client.name
 
     def get(self, key: str) -> StoredDocument | None:
-        entry = self._client.run(self._keys.read(check_key(key, document=True)))
+        known = self._read_ahead.get({})
+        if key in known:
+            entry = known[key]
+        else:
+            entry = self._client.run(self._keys.read(check_key(key, document=True)))
         return None if entry is None else _document(entry)
+
+    @contextmanager
+    def reading_ahead(self, keys: Collection[str]) -> Iterator[None]:
+        known = self._read_ahead.get({})
+        missing = [check_key(key, document=True) for key in keys if key not in known]
+        entries = {}
+        # A full etcd refuses every transaction before version 3.5, and an etcd may allow fewer steps. Single
+        # reads still work then, and they report an outage.
+        with dropping(ClusterStoreUnreachableError):
+            entries = self._client.run(self._keys.read_many(missing)) if len(missing) > 1 else {}
+        token = self._read_ahead.set({**known, **entries})
+        try:
+            yield
+        finally:
+            self._read_ahead.reset(token)
 
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
         check_key(key, document=True)

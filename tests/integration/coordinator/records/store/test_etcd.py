@@ -9,10 +9,13 @@ import signal
 import time
 import warnings
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -193,6 +196,30 @@ def test_a_list_comes_in_pages_and_skips_subfolders(etcd: EmptyEtcd, monkeypatch
     store._client.call = lambda *arguments: asked.append(arguments) or call(*arguments)
     assert [*store.list("jobs")] == wanted
     assert len(asked) == 4
+
+
+@pytest.mark.usefixtures("unhurried")
+def test_many_keys_are_read_ahead_with_few_requests_and_only_for_the_block(etcd: EmptyEtcd) -> None:
+    store, asked = etcd.store(), []
+    wanted = [f"jobs/{number}.json" for number in range(300)]
+    for key in wanted[::100]:
+        store.put(key, {"key": key}, None)
+    expected = [store.get(key) for key in wanted]
+    call = store._client.call
+    store._client.call = lambda *arguments: asked.append(arguments) or call(*arguments)
+    with store.reading_ahead(wanted):
+        assert [store.get(key) for key in wanted] == expected
+        assert len(asked) == 3
+        store.put(wanted[1], {}, None)
+        with ThreadPoolExecutor(1) as other_thread:
+            assert other_thread.submit(store.get, wanted[1]).result()
+    assert store.get(wanted[1])
+
+
+def test_a_learners_refusal_is_not_that_of_all_members(etcd: EmptyEtcd) -> None:
+    refusal = partial(etcd.store()._client._refusal, grpc.StatusCode.FAILED_PRECONDITION)
+    assert refusal("etcdserver: rpc not supported for learner") is None
+    assert refusal("etcdserver: authentication is not enabled")
 
 
 @pytest.mark.parametrize("value", ["", "[]", "{}", '{"schema": "cw-snapshot/etcd-value/2", "document": {}}'])
