@@ -78,6 +78,12 @@ def programs(arch: str, packages: Sequence[str]) -> Path:
     return _unpacked("+".join(sorted(packages)), "trixie", arch, lambda apt: apt("apt-get", *words))
 
 
+def own_package(name: str) -> Path:
+    """A package of this machine's suite, for a program that runs on our files but must not be installed."""
+    suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    return _unpacked(name, suite, platform.machine(), lambda apt: apt("apt-get", "download", name))
+
+
 @dataclass(frozen=True)
 class Kernel:
     """The current kernel of a suite; `flavour` completes the package name linux-image-FLAVOUR."""
