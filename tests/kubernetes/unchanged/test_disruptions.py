@@ -220,7 +220,7 @@ def test_torchrun_under_a_train_job(labelled) -> None:
     disturbed = losses(team.data)
 
     team.kubectl("delete", "trainjob", "llama", "--cascade=foreground")
-    for name in ("master", *disturbed):
+    for name in disturbed:
         (team.data / name).unlink()
     (team.data / "slow").touch()
     template["metadata"]["labels"]["cw-snapshot/protect"] = "false"

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import fcntl
 import os
 import re
 import shutil
@@ -12,6 +14,7 @@ import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,6 +27,8 @@ ETCD_UNIT = "User=etcd\nEnvironmentFile=-/etc/default/etcd\nExecStart=/var/lib/e
 """As in Debian's etcd-server, but with a copy of the program: the user etcd may not reach the checkout."""
 
 _INSTALLED = Path("/var/lib/installed")
+_CLONE_NEWUTS = 0x04000000
+_NS_GET_ID = 0x8008B70D
 _BOOT = """
 set -e
 hostname "$1"
@@ -51,6 +56,25 @@ exec nsenter --target "$(<"$machine/pid")" --net --mount --uts \\
 """
 
 
+def _cpu_with_lowest_namespace_ids() -> int:
+    """Return the CPU on which to make a machine's mount namespace.
+
+    Slurm mounts each job's namespace on a file, which the kernel refuses unless that namespace has a higher
+    id than slurmd's. Linux 6.18 gives each CPU its own range of ids, so a later one may have a lower id.
+    """
+
+    def next_id(cpu: int) -> int:
+        os.sched_setaffinity(0, [cpu])  # this and the namespace apply only to the pool's thread
+        ctypes.CDLL(None).unshare(_CLONE_NEWUTS)
+        with open("/proc/thread-self/ns/uts") as namespace, suppress(OSError):  # noqa: PTH123
+            return int.from_bytes(fcntl.ioctl(namespace, _NS_GET_ID, bytes(8)), sys.byteorder)
+        return 0  # an older kernel, whose ids only rise
+
+    cpus = sorted(os.sched_getaffinity(0))
+    with ThreadPoolExecutor(1) as pool:
+        return min(zip(pool.map(next_id, cpus), cpus, strict=True))[1]
+
+
 class Site:
     """Machines in network namespaces. They end with the lab that has the namespaces.
 
@@ -72,10 +96,20 @@ class Site:
         (folder / "environment").write_text("".join(f"{k}={v}\n" for k, v in environment.items()))
         (folder / "hosts").write_text(hosts)
         self._first: dict[str, subprocess.Popen[bytes]] = {}
+        all_cpus = ",".join(map(str, os.sched_getaffinity(0)))
         for name, network in machines.items():
             for part in ("layers", "state"):
                 (folder / name / part).mkdir(mode=0o700, parents=True)
             apart = ["unshare", "--uts", "--mount", "--propagation=slave"]
+            apart = [
+                "taskset",
+                "-c",
+                str(_cpu_with_lowest_namespace_ids()),
+                *apart,
+                "taskset",
+                "-c",
+                all_cpus,
+            ]
             line = [*network, *apart, "bash", "-c", _BOOT, "boot", name, folder / name]
             first = self._first[name] = subprocess.Popen(line, stdout=subprocess.PIPE, start_new_session=True)
             assert first.stdout and first.stdout.readline() == b"up\n"
