@@ -36,11 +36,16 @@ from cw_snapshot.coordinator.records.store_check import last_check
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm import containers
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
-from cw_snapshot.coordinator.standby.slurm.dated_names import dated_name_used_later, script_of
+from cw_snapshot.coordinator.standby.slurm.dated_names import (
+    dated_name_used_later,
+    random_name_used_later,
+    script_of,
+)
 from cw_snapshot.coordinator.standby.slurm.handlers import trees_of_task
 from cw_snapshot.coordinator.standby.slurm.tasks import wrapped_task
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel.access.credentials import of_account
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -173,14 +178,18 @@ def _check_dates(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
     task = wrapped_task(caller.peer.pid) if start and start.outcome == "waiting" else None
     if not (start and task):
         return record
-    has_old_variables = any(
-        saved.dates != task.get("dates", "") for saved in record.steps if saved.id == start.id
-    )
-    has_old_date = start.has_old_time or has_old_variables
-    name = dated_name_used_later(script_of(record.number)) if has_old_date else ""
+    saved = next(saved for saved in record.steps if saved.id == start.id)
+    environment = environment_of(caller.peer.pid)
+    has_old_date = start.has_old_time or saved.dates != task.get("dates", "")
+    # The digest of the variables leaves out those that are named like TMPDIR.
+    may_have_old_name = saved.variables != task["variables"] or any("TMP" in name for name in environment)
+    script = script_of(record.number) if has_old_date or may_have_old_name else ""
+    dated_name = dated_name_used_later(script) if has_old_date else ""
+    name = dated_name or random_name_used_later(script, environment)
     if not name:
         return record
-    why = f"the script uses ${name} after step {step}, and that has another date than before the requeue"
+    what = "date" if dated_name else "random name"
+    why = f"the script uses ${name} after step {step}, and that has another {what} than before the requeue"
     return caller.documents.change(record, lambda stored: stored.start_anew(step, why, OutcomeCause.CHANGED))
 
 

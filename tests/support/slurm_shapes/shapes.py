@@ -208,6 +208,13 @@ CHANGING = [
         "set -e\nexport OUTPUT=runs/$(date +%s)\nmkdir -p $OUTPUT\nsrun $TRAIN\ncp $OUTPUT/model .",
         resumes=False,
     ),
+    Shape(
+        "mktemp-folder-in-variable",
+        "a folder from `mktemp` in a variable, from which the script copies the result",
+        "-N1",
+        "set -e\nexport OUTPUT=$(mktemp -d -p $PWD)\nsrun $TRAIN\ncp $OUTPUT/model .",
+        resumes=False,
+    ),
 ]
 """No script of the samples has these. They must only end no worse than their twins."""
 SHAPES = PUBLIC + CHANGING

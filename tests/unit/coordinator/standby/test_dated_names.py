@@ -6,7 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.standby.slurm.dated_names import dated_name_used_later, digest_of_dates
+from cw_snapshot.coordinator.standby.slurm.dated_names import (
+    dated_name_used_later,
+    digest_of_dates,
+    random_name_used_later,
+)
 
 DATED = "export OUT=runs/$(date +%s)\n"
 
@@ -55,3 +59,18 @@ def test_only_the_dates_in_a_jobs_own_variables_count():
     assert digest_of_dates(plain) == ""
     assert digest_of_dates(plain | {"OUT": "runs/1799000000"}) != digest_of_dates({"OUT": "runs/1799000060"})
     assert digest_of_dates(plain | {"OUT": "runs/2027-01-04"}) == digest_of_dates({"OUT": "runs/2027-01-04"})
+
+
+@pytest.mark.parametrize(
+    ("later", "exported", "name"),
+    [
+        ("cp $OUT/model .", ["OUT"], "OUT"),
+        ("cp $OUT/model .", ["LOGS"], "OUT"),
+        ("cp $OUT/model .", ["PATH"], ""),
+        ('rm -rf "$OUT"', ["OUT"], ""),
+        ("rm -f $OUT/lock; cp $OUT/model .", ["OUT"], "OUT"),
+    ],
+)
+def test_a_name_from_mktemp_counts_if_the_step_has_it_and_the_script_needs_it(later, exported, name):
+    script = f"OUT=$(mktemp -d -p $PWD)\nexport LOGS=$OUT/logs\nsrun train\n{later}\n"
+    assert random_name_used_later(script, exported) == name
