@@ -133,3 +133,14 @@ def test_reports_hide_the_credentials() -> None:
         f"ANY=GOOG1E{secret}",
     ]
     assert [text for text in variables if secret in Redactor().environment([text])[0]] == []
+
+
+def test_azure_keeps_no_folder_of_a_job_without_snapshots(azure: Cloud) -> None:
+    backend = open_backend(address("azure", azure.endpoint))
+    for name in ("snapshots/job/1", "snapshots/job/2", "packs/ab/1"):
+        backend.put(name, b"")
+    backend.delete("snapshots/job/1")
+    assert [stored.name for stored in backend.list("snapshots/")] == ["snapshots/job/2"]
+    backend.delete("snapshots/job/2")
+    backend.delete("packs/ab/1")
+    assert azure.folders == {"x/packs/ab"}

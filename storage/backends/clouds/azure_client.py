@@ -7,13 +7,14 @@ import logging
 import os
 from base64 import b64decode
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from azure.core.exceptions import (
     AzureError,
     ClientAuthenticationError,
     DeserializationError,
+    ResourceNotFoundError,
     ServiceResponseError,
 )
 from azure.core.pipeline.transport import RequestsTransport
@@ -38,6 +39,7 @@ from cw_snapshot.storage.backends.clouds.errors import (
     kind_of_status,
     summary,
 )
+from cw_snapshot.storage.backends.layout import INDEXES, PACKS, TRASH
 from cw_snapshot.storage.errors import (
     BucketNotFoundError,
     StoreError,
@@ -70,6 +72,7 @@ class AzureClient:
         self._address = address
         self._service = service
         self._container = service.get_container_client(address.bucket)
+        self._may_have_folders = True
 
     def upload(self, key: str, data: Bytes, *, replace: bool) -> bool:
         already_exists_codes = () if replace else ("BlobAlreadyExists", "ConditionNotMet")
@@ -107,6 +110,27 @@ class AzureClient:
     def delete(self, key: str) -> None:
         with self._translating_errors("BlobNotFound"):
             self._container.delete_blob(key)
+            self._delete_folder(key.rpartition("/")[0])
+
+    def _delete_folder(self, folder: str) -> None:
+        """Delete a job's folder if it is empty. An account with a hierarchical namespace would keep it, and
+        each listing would grow by all jobs that have ever run.
+        """
+        top, _, name = folder.removeprefix(self._address.prefix).partition("/")
+        is_of_job = (
+            name and f"{top}/" not in (PACKS, INDEXES, TRASH) and folder.startswith(self._address.prefix)
+        )
+        if not (self._may_have_folders and is_of_job):
+            return
+        # Azure refuses to delete a folder that is not empty, and makes a missing one at the next upload.
+        with suppress(AzureError, DeserializationError, RequestException):
+            try:
+                blob = self._container.get_blob_client(folder).get_blob_properties()
+            except ResourceNotFoundError:
+                self._may_have_folders = False
+                return
+            if _is_folder(blob):
+                self._container.delete_blob(folder)
 
     def keeps_deleted(self) -> bool:
         with self._translating_errors():

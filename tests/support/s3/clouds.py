@@ -48,6 +48,8 @@ class Cloud(ThreadingHTTPServer):
         self.port = self.server_port
         self.endpoint = f"{'https' if certificate else 'http'}://{LOOPBACK}:{self.port}"
         self.objects: dict[str, tuple[bytes, float]] = {}
+        self.folders: set[str] = set()
+        """Of Azure's hierarchical namespace. They outlast their blobs."""
         self.lock = threading.Lock()
         self.identity = "first"
         """The workload identity that gets a token, and the only one whose token is valid."""
@@ -258,8 +260,15 @@ class AzureBlob(Dialect):
             if self.headers["Content-MD5"] != b64encode(hashlib.md5(self.body).digest()).decode():  # noqa: S324
                 return self.error(400, "Md5Mismatch")
             stored = self.store(key, self.body, self.headers["If-None-Match"] == "*")
+            self.server.folders.add(key.rpartition("/")[0])
             return (201, b"", {}) if stored else self.error(409, "BlobAlreadyExists")
-        if any(name.startswith(f"{key}/") for name in self.server.objects):
+        has_blobs = any(name.startswith(f"{key}/") for name in self.server.objects)
+        if key in self.server.folders and self.command == "DELETE":
+            if has_blobs:
+                return self.error(409, "DirectoryIsNotEmpty")
+            self.server.folders.remove(key)
+            return 202, b"", {}
+        if has_blobs or key in self.server.folders:
             return 200, b"", {"x-ms-meta-hdi_isfolder": "true"}
         return self.read_or_delete(key, "BlobNotFound", 202)
 
