@@ -127,6 +127,18 @@ groups:
         annotations:
           summary: "policy {{ $labels.policy }} can't {{ $labels.action }} {{ $labels.job_id }} ({{ $labels.code }})"
           description: "`cw-snapshot status {{ $labels.job_id }}` gives the reason and a fix."
+      - alert: StorageBudgetRefusesTakes
+        expr: cw_snapshot_refused_owners > 0
+        labels: {severity: page}
+        annotations:
+          summary: "the repository is near its budget, so {{ $value }} owners get no regular takes"
+          description: "`cw-snapshot cluster status` names the largest owners."
+      - alert: BandwidthBudgetTooSmall
+        expr: cw_snapshot_needed_bandwidth_bytes_per_second > cw_snapshot_bandwidth_budget_bytes_per_second
+        for: 1h
+        labels: {severity: warn}
+        annotations:
+          summary: "the jobs' intervals need {{ $value | humanize1024 }}B/s, which is more than the policy file's bandwidth"
       - alert: NodeDown
         expr: cw_snapshot_node_up == 0
         for: 2m

@@ -1,5 +1,11 @@
 # Protects every Slurm job that can be protected. docs/reference/policy-file.md explains each field.
 version: 1
+# What all takes together may upload each second. `cw-snapshot cluster status` says if the jobs need more.
+bandwidth: 10G
+# Set this below the size of the bucket: docs/guides/fleet.md.
+# storage_budget: 500T
+# A job that has succeeded will not be resumed. After other ends, its snapshots stay for seven days.
+keep_completed_for: 1h
 policies:
   - name: slurm
     # To choose, add for example `partition: [train, "long*"]`, `account: vision` or `user: ada`.

@@ -19,6 +19,7 @@ from benchmarks.hollow.nodes.host import NodeHost
 from benchmarks.hollow.scenario import FOLDER, PORT, Scenario, node_address, node_name
 from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES
 from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA
+from cw_snapshot.coordinator.records.store.etcd.keys import MOST_STEPS
 from cw_snapshot.coordinator.standby.shared_survey import arbiters_among
 from cw_snapshot.lab.certificates import write_certificates
 from cw_snapshot.lab.etcd import ROOT, LabEtcd
@@ -50,7 +51,9 @@ class HollowCluster:
         _ip("route", "add", "local", "10.0.0.0/8", "dev", "lo")
         # Its only member need not wait for others before it elects itself.
         quick = ("--heartbeat-interval=20", "--election-timeout=200")
-        etcd = LabEtcd(FOLDER / "etcd", FOLDER / "tls", _ETCD, options=quick)
+        etcd = LabEtcd(
+            FOLDER / "etcd", FOLDER / "tls", _ETCD, options=(*quick, f"--max-txn-ops={MOST_STEPS}")
+        )
         self._write_files(etcd)
         slurm_commands.install()
         measured.measure_children()

@@ -20,8 +20,14 @@ def run(scenario: Scenario) -> Iterator[StepCost]:
 
     :raises CalledProcessError: the benchmark itself has failed, or a step has left no running job.
     """
+    for line in isolated(scenario, "benchmarks.hollow.steps"):
+        yield StepCost(**json.loads(line))
+
+
+def isolated(scenario: Scenario, module: str, *arguments: str) -> Iterator[bytes]:
+    """Run a module in the namespaces, and yield the lines that it prints."""
     namespaces = (tool("unshare"), "--net", "--pid", "--mount-proc", "--kill-child")
-    program = (sys.executable, "-m", "benchmarks.hollow.steps")
+    program = (sys.executable, "-m", module, *arguments)
     # None of the caller's variables: they would become the job's, and may name a real cluster.
     environment = {"PATH": os.environ["PATH"], "OPENBLAS_NUM_THREADS": "1", "GRPC_VERBOSITY": "ERROR"}
     with subprocess.Popen(
@@ -32,8 +38,7 @@ def run(scenario: Scenario) -> Iterator[StepCost]:
         cwd=Path(__file__).parents[2],
     ) as process:
         try:
-            for line in process.stdout:
-                yield StepCost(**json.loads(line))
+            yield from process.stdout
             if process.wait():
                 raise subprocess.CalledProcessError(process.returncode, program)
         finally:

@@ -69,6 +69,10 @@ def configured_keys(settings: Settings, environment: Mapping[str, str] = os.envi
     text = environment.get(PASSPHRASE_VARIABLE, "").rstrip("\r\n")
     if text:
         keys.append(Passphrase(os.fsencode(text), PASSPHRASE_VARIABLE))
+    # The file exists only if we have created the repository. Then a plain one in its place must be refused.
+    generated = settings.generated_key_file
+    if not keys and generated is not None and generated.exists():
+        keys.append(read_key_file(generated))
     return keys
 
 

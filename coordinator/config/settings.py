@@ -93,6 +93,10 @@ class Settings:
     """The file with a passphrase of an encrypted repository; empty for none."""
     key_file: Path | None = None
     """A key of an encrypted repository; empty for none. See docs/guides/repositories.md#encryption."""
+    generated_key_file: Path | None = None
+    """Where a pod has the Secret `repository-key`, which the chart sets. If its bucket has no repository and
+    no other key is set, a policy runner creates that Secret and an encrypted repository.
+    """
     cluster: Path | None = None
     """The cluster file, which lists the nodes and names our TLS certificate. See docs/guides/cluster.md."""
     max_pause: timedelta | None = None
@@ -280,6 +284,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "repository": repository_address,
     "passphrase_file": optional_path,
     "key_file": optional_path,
+    "generated_key_file": optional_path,
     "cluster": absolute_path,
     "max_pause": parse_duration,
     "carry_size": parse_size,

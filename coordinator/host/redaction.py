@@ -86,6 +86,7 @@ _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
 
 _USER_FLAGS = ("-u", "--user", "--proxy-user")
 """The command-line options, of curl and others, whose value is user:password and must be hidden."""
+_HARMLESS_OPTION = re.compile(r"[\w.-]*(dir|path|folder|[_-]tokens|tokenizer([_-]name)?)", re.IGNORECASE)
 
 
 def is_secret_name(name: str) -> bool:
@@ -216,3 +217,17 @@ class Redactor:
         if isinstance(value, list):
             return [self._replace(pattern, element) for element in value]
         return value
+
+
+def without_secrets(command: Sequence[str]) -> list[str]:
+    """Return a command line for a record that other machines store, with its secrets hidden.
+
+    The value of an option such as `--session-dir` stays, since the job's checkpoints may be found by it.
+    So do those of `--max-tokens` and `--tokenizer`, by which users tell their jobs apart.
+    """
+    words = Redactor().arguments(command)
+    for position, word in enumerate(command):
+        option = word.partition("=")[0] if "=" in word or position == 0 else command[position - 1]
+        if _HARMLESS_OPTION.fullmatch(option) and "://" not in word:
+            words[position] = word
+    return words

@@ -77,6 +77,7 @@ ROUTES: dict[str, TopicRoute] = {
     topics.CONTAINERS: TopicRoute("node.jobs.rollback_trees:describe"),
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
     # Unchanged Slurm jobs
+    slurm.NODE_TAKE: TopicRoute("standby.slurm.regular_takes:answer"),
     slurm.SLURM_ADOPT: TopicRoute("standby.slurm.tasks:adopt"),
     slurm.SLURM_CONNECTIONS: TopicRoute("standby.slurm.connections:find"),
     slurm.SLURM_RULES: TopicRoute("standby.slurm.service:store_rules"),
@@ -98,6 +99,7 @@ ROUTES: dict[str, TopicRoute] = {
     checkup.LOGS: TopicRoute("node.monitoring.log_excerpts:answer"),
     checkup.MACHINE: TopicRoute("node.monitoring.machine_checkup:answer"),
     checkup.NODE_KIND: TopicRoute("node.monitoring.node_kind:answer"),
+    checkup.NODE_MEMORY: TopicRoute("node.monitoring.used_memory:answer"),
     checkup.PORTS: TopicRoute("node.monitoring.checkup:ports"),
     checkup.REPOSITORY: TopicRoute("node.monitoring.checkup:repository", for_users=True),
     topics.HEALTH: TopicRoute("node.monitoring.health:readings"),

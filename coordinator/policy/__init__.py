@@ -2,6 +2,7 @@
 
 Start with `runner`, the main loop. `config` reads the policy file, `schedule` computes when a job is due,
 `jobs` finds the running jobs, `planner` plans their `tasks`, and `healing` recovers or migrates a job.
-`election` chooses the leader among a cluster's runners, and `goodput` estimates what a policy saves.
+`budgets` bounds a fleet's bandwidth and storage. `election` chooses the leader among a cluster's runners,
+and `goodput` estimates what a policy saves.
 See docs/internals/policy.md.
 """

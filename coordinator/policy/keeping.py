@@ -1,6 +1,6 @@
 """Applying retention to a job's snapshots.
 
-The runner starts this module as a separate process:
+The runner calls `retain` for an unchanged Slurm job. For any other job, it starts a process:
 
     python -I -m cw_snapshot.coordinator.policy.keeping JOB     owner and retention on stdin, as JSON
 """
@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
-from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
@@ -22,6 +22,8 @@ from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
 from cw_snapshot.coordinator.policy.messages import CommandReply, RetentionRequest
 from cw_snapshot.coordinator.records import audit, leader
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.catalog.pins import delete_unless_pinned
 from cw_snapshot.storage.catalog.repository import Repository
@@ -53,20 +55,33 @@ def apply_retention(
     return expired
 
 
+def retain(settings: Settings, job: str, request: RetentionRequest, term: str) -> tuple[int, CommandReply]:
+    """Apply retention to a job, unless another term has begun. Return an exit code and the result."""
+    try:
+        policy = retention_policy(RetentionConfig.model_validate(request["retention"]), request["timezone"])
+        repository = audit.audit_deletions(settings, open_repository(settings))
+        if term:
+            with dropping(ClusterStoreUnreachableError):
+                leader.check_term(open_store(settings), term)
+        deleted = apply_retention(repository, job, policy, request.get("owner", ""))
+    except CwError as error:
+        return _failure(error)
+    return ExitCode.OK, CommandReply(deleted=[ref.snapshot for ref in deleted])
+
+
+def _failure(error: CwError) -> tuple[int, CommandReply]:
+    return error.exit_code, CommandReply(code=error.code, message=error.message, evidence=error.evidence)
+
+
 def main(arguments: Sequence[str]) -> int:
     """Apply retention to the job named in `arguments`, and print the result as JSON."""
     try:
         settings = load_settings(os.environ, {})
-        request: RetentionRequest = json.load(sys.stdin)
-        policy = retention_policy(RetentionConfig.model_validate(request["retention"]), request["timezone"])
-        repository = audit.audit_deletions(settings, open_repository(settings))
-        leader.require_leader(settings)
-        deleted = apply_retention(repository, arguments[0], policy, request.get("owner", ""))
+        code, reply = retain(settings, arguments[0], json.load(sys.stdin), os.environ.get(leader.TERM, ""))
     except CwError as error:
-        print(json.dumps(CommandReply(code=error.code, message=error.message, evidence=error.evidence)))
-        return int(error.exit_code)
-    print(json.dumps(CommandReply(deleted=[ref.snapshot for ref in deleted])))
-    return int(ExitCode.OK)
+        code, reply = _failure(error)
+    print(json.dumps(reply))
+    return int(code)
 
 
 if __name__ == "__main__":

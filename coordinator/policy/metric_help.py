@@ -124,6 +124,16 @@ _CLUSTER = {
     "fleet_needed_grace_seconds": MetricHelp(
         "The grace time that would save all of `cw_snapshot_fleet_short_grace_jobs`; 0 if there are none."
     ),
+    "bandwidth_budget_bytes_per_second": MetricHelp("The policy file's `bandwidth`."),
+    "needed_bandwidth_bytes_per_second": MetricHelp(
+        "The bandwidth that would keep the intervals of all jobs, by their last takes."
+    ),
+    "storage_budget_bytes": MetricHelp("The policy file's `storage_budget`."),
+    "repository_bytes": MetricHelp("What counts against that budget. It is measured every five minutes."),
+    "owner_stored_bytes": MetricHelp(
+        "With that budget: the estimated size of the snapshots of the 100 largest owners.", "owner"
+    ),
+    "refused_owners": MetricHelp("How many owners get no regular takes, because of that budget."),
     "job_outcomes_total": MetricHelp(
         "What has become of unchanged jobs at preemptions and failures. The counts are kept in the cluster "
         "store. See docs/reference/metrics.md#outcomes.",

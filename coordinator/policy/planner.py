@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from itertools import islice
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
@@ -24,7 +25,7 @@ from cw_snapshot.coordinator.policy.config.rules import (
     schedule_summary,
 )
 from cw_snapshot.coordinator.policy.healing.healer import Healer
-from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage
+from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, PolicyStateStorage
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle, obstacles_of_kind, same_step_obstacles
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, PolicyJobState, PolicyTask, StateStore
@@ -41,6 +42,10 @@ least the policy file's `free_after` ago.
 """
 _CHECK_CONCURRENCY = 1
 """How many snapshot verifications may run at once, and likewise how many drills."""
+_SAVES_AT_ONCE = 50
+"""How many changed schedules are saved in a row. Each blocks the runner for three requests to the store, and
+an edited policy may change those of thousands of jobs.
+"""
 
 
 @dataclass(slots=True)
@@ -70,6 +75,8 @@ class TaskPlanner:
         self._rules: dict[str, JobRules] = {}
         self._pod_notices: set[tuple[str, int, str]] = set()
         """The evictions and drains at the last poll, as (job, incarnation, trigger). Each causes one take."""
+        self._changed: dict[str, None] = {}
+        """The jobs whose schedules have yet to be saved, in order."""
 
     def rules_for(self, job: str) -> JobRules:
         return replace(self._rules[job], term=self._saved_in[job].documents.term)
@@ -103,10 +110,7 @@ class TaskPlanner:
 
         self._rules = assign_rules(policies, jobs)
         plan = _TaskPlan(schedules={name: {} for name in protected_before - handed_over})
-        for job in jobs:
-            if job.id in self._rules:
-                documents = store_documents if store_documents and job.leaders_record else local_documents
-                self._plan_job(plan, job, documents, now, note_problem)
+        self._plan_jobs(plan, jobs, store_documents, now, note_problem)
         if leader_documents and policies.prune:
             # A leader also prunes for the jobs of other runners, which may have any policy.
             rules_in_use = rules_of(policies) if store_documents else self._rules
@@ -115,6 +119,22 @@ class TaskPlanner:
         for name in sorted(protected_before - self.protected_jobs() - handed_over):
             self._log(f"{name}: no longer protected; the job is down, or no policy selects it")
         self._forget_unused_jobs()
+
+    def _plan_jobs(
+        self,
+        plan: _TaskPlan,
+        jobs: Sequence[RunningJob],
+        store_documents: PolicyStateStorage | None,
+        now: Instant,
+        note_problem: Callable[[str], None],
+    ) -> None:
+        local_documents = self._local_store.documents
+        selected = [job for job in jobs if job.id in self._rules]
+        unread = [job.id for job in selected if job.leaders_record and job.id not in self.job_states]
+        with (store_documents or local_documents).reading_ahead(SCHEDULES, unread):
+            for job in selected:
+                documents = store_documents if store_documents and job.leaders_record else local_documents
+                self._plan_job(plan, job, documents, now, note_problem)
 
     def _plan_job(
         self,
@@ -200,10 +220,21 @@ class TaskPlanner:
                 stats.former_schedule = {} if schedule else stats.schedule
                 stats.schedule = schedule
                 stats.obstacles = obstacles
-                self.save(name, now)
+                self._changed[name] = None
+        self.save_changed(now)
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._changed)
+
+    def save_changed(self, now: Instant) -> None:
+        """Save some of the schedules that have changed."""
+        for name in list(islice(self._changed, _SAVES_AT_ONCE)):
+            self.save(name, now)
 
     def _forget_unused_jobs(self) -> None:
         used = {job for table in self.tables.values() for job in (*table.jobs, *table.running)}
+        used.update(self._changed)
         self.job_states = {job: job_state for job, job_state in self.job_states.items() if job in used}
         self._saved_in = {job: self._saved_in[job] for job in self.job_states}
 
@@ -231,6 +262,7 @@ class TaskPlanner:
 
     def save(self, job: str, now: Instant) -> bool:
         """Save a job's state if that is possible. Return False if another runner serves the job by now."""
+        self._changed.pop(job, None)
         job_state = self.job_states[job]
         for task, table in self.tables.items():
             last_run = table.last_runs.get(job)

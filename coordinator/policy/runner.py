@@ -24,6 +24,8 @@ from typing import Any
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.unexpected_errors import log_failure_of_task, log_unexpected
+from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
+from cw_snapshot.coordinator.policy.budgets.keeper import BudgetKeeper
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.policy.config.rules import (
@@ -35,7 +37,7 @@ from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
 from cw_snapshot.coordinator.policy.healing.healer import Healer
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage
 from cw_snapshot.coordinator.policy.jobs.starts import save_selectors
-from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask, StateStore
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask, StateStore
 from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
 from cw_snapshot.coordinator.policy.planner import TaskPlanner
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
@@ -55,6 +57,8 @@ within 1% of a core, up to `_LONGEST_POLL_WAIT`.
 """
 _LONGEST_POLL_WAIT = 30.0
 """In seconds. However costly a poll is, an edited policy file and the metrics must not wait for minutes."""
+_SAVE_PAUSE = 0.05
+"""The seconds that the other loops get between two batches of changed schedules."""
 _LAST_TAKE = "last take"
 """The name of the asyncio tasks that take a job before its node is preempted or its time limit ends. When the
 runner shuts down, it cancels other tasks and lets those with this name finish.
@@ -123,6 +127,8 @@ class RunnerDeps:
     fleets: Sequence[SlurmFleet | KubernetesFleet] = ()
     """The loops that protect a scheduler's jobs which know nothing of cw-snapshot."""
     outcomes: OutcomeCounter | None = None
+    admission: TakeAdmission = field(default_factory=TakeAdmission)
+    budgets: BudgetKeeper | None = None
     background_cpu: Callable[[], float] = float
     """Returns the CPU seconds so far of threads that do no part of a poll, and so must not delay the next."""
 
@@ -179,7 +185,7 @@ class PolicyRunner:
         self._policies = read_policy(self.path, obeyed=True)
         self._executor = self.deps.executor(self._policies)
         self._planner = TaskPlanner(self.deps.state_store, self.deps.healer, self.deps.log)
-        self._planner.tables[PolicyTask.TAKE].parallel = self._policies.parallel
+        self._limit_takes()
         self.deps.state_store.documents.delete_old()
         self._begun = self.deps.now().ticks
 
@@ -211,6 +217,8 @@ class PolicyRunner:
             self._spawn(fleet.run(self._poll_soon))
         if self.deps.outcomes:
             self._spawn(self.deps.outcomes.run())
+        if self.deps.budgets:
+            self._spawn(self.deps.budgets.run())
         try:
             while not self._ending:
                 self._woken.clear()
@@ -220,6 +228,7 @@ class PolicyRunner:
                     self._poll_requested = False
                     self._spawn(self._poll())  # nodes may answer slowly; due work does not wait for them
                 self._start_due()
+                self._planner.save_changed(self.deps.now())
                 await self._sleep()
         finally:
             self._cancel_tasks(lambda task: task.get_name() != _LAST_TAKE)
@@ -315,6 +324,7 @@ class PolicyRunner:
                 self._policies, jobs, self._leader_documents, self.deps.now(), problems.append
             )
             self._planner.notice_pods(jobs, self.deps.now())
+            self._note_demands(jobs)
             for fleet in self.deps.fleets:
                 fleet.note_jobs(jobs, self._planner.job_states)
             if self.deps.outcomes:
@@ -332,6 +342,11 @@ class PolicyRunner:
                 self.deps.log(line)
         self._problems = problems
 
+    def _note_demands(self, jobs: Sequence[RunningJob]) -> None:
+        for fleet in self.deps.fleets:
+            jobs = fleet.with_gpus(jobs)
+        self.deps.admission.note_jobs(jobs, self._planner.job_states, self.deps.now())
+
     def _reload_policy(self) -> None:
         try:
             document = read_policy(self.path, obeyed=True)
@@ -341,11 +356,23 @@ class PolicyRunner:
             return
         self._policies = document
         self._executor = executor
-        self._planner.tables[PolicyTask.TAKE].parallel = self._policies.parallel
+        self._limit_takes()
         self.deps.log(f"read {self.path}")
+
+    def _limit_takes(self) -> None:
+        takes = self._planner.tables[PolicyTask.TAKE]
+        takes.parallel = self._policies.most_takes
+        has_budget = self._policies.bandwidth or self._policies.storage_budget
+        takes.admit = self.deps.admission.admit if has_budget else None
+        self.deps.admission.set_policy(self._policies)
 
     def _start_due(self) -> None:
         now = self.deps.now()
+        running_takes = self._planner.tables[PolicyTask.TAKE].running.values()
+        saving = {take.job for take in running_takes if take.why in URGENT_REASONS}
+        self.deps.admission.note_saves(
+            saving.union(*(fleet.saving_jobs() for fleet in self.deps.fleets)), now
+        )
         for task, table in self._planner.tables.items():
             for start in table.start_due(now):
                 if task is PolicyTask.TAKE:
@@ -354,6 +381,7 @@ class PolicyRunner:
                 is_still_ours = self._planner.save(start.job, now)
                 if not is_still_ours:
                     table.finish_run(start.job, RunOutcome.GONE, now)
+                    self.deps.admission.note_end(start.job, 0, now)
                     continue
                 task_name = _LAST_TAKE if start.why in URGENT_REASONS else None
                 rules = self._planner.rules_for(start.job)
@@ -373,10 +401,12 @@ class PolicyRunner:
     def _warn_if_queueing(self, start: StartedRun, now: Instant) -> None:
         late = min(start.late, now.ticks - self._begun)  # the time before this runner's start does not count
         if late > _LATE and not self._takes_are_late:
-            self.deps.log(
-                f"{start.job} is taken {late:.0f} s late: at most {self._policies.parallel} takes run at "
-                "once; raise `parallel`, or the intervals"
-            )
+            why = f"at most {self._policies.most_takes} takes run at once; raise `parallel`, or the intervals"
+            if self._policies.bandwidth:
+                why = (
+                    "it has waited for a budget, or for a take on its node; see `cw-snapshot cluster status`"
+                )
+            self.deps.log(f"{start.job} is taken {late:.0f} s late: {why}")
         self._takes_are_late = late > _LATE
 
     async def _run_task(self, task: PolicyTask, start: StartedRun, rules: JobRules) -> None:
@@ -403,6 +433,7 @@ class PolicyRunner:
         now = self.deps.now()
         if task is PolicyTask.TAKE:
             self._taking_since.pop(start.job, None)
+            self.deps.admission.note_end(start.job, _bytes_stored(outcome, stats), now)
         self._planner.tables[task].finish_run(start.job, outcome, now)
         self._planner.save(start.job, now)
         self._woken.set()
@@ -412,10 +443,19 @@ class PolicyRunner:
         now = self.deps.now()
         wakeups = [table.next_wakeup() for table in self._planner.tables.values()]
         waits = [ticks - now.ticks for ticks in wakeups if ticks is not None]
+        if self._planner.has_changes:
+            waits.append(_SAVE_PAUSE)
         if not self._polling:
             waits.append(self._next_poll - runtime.monotonic())
         with dropping(TimeoutError):
             await asyncio.wait_for(self._woken.wait(), max(0.0, min(waits)) if waits else None)
+
+
+def _bytes_stored(outcome: RunOutcome, stats: JobStats) -> int | None:
+    """Return what a take has uploaded; None if that is unknown."""
+    if outcome in (RunOutcome.GOOD, RunOutcome.IN_SAVE):
+        return stats.stored_bytes
+    return 0 if outcome in (RunOutcome.BUSY, RunOutcome.GONE) else None
 
 
 def _file_stamp(path: Path) -> tuple[int, int, int] | None:

@@ -105,7 +105,7 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         error_output = self._output[_STDERR] or stdout
         stderr_tail = error_output[-_MAX_STDERR:].decode(errors="replace")
         return CommandResult(
-            code, _document(bytes(stdout)), stderr_tail, timed_out, stdout.decode(errors="replace")
+            code, json_document(bytes(stdout)), stderr_tail, timed_out, stdout.decode(errors="replace")
         )
 
 
@@ -165,7 +165,8 @@ async def _terminate(group: int, output: _OutputCollector, patience: timedelta) 
             return
 
 
-def _document(stdout: bytes) -> CommandReply:
+def json_document(stdout: bytes) -> CommandReply:
+    """Return what a command has printed with `--json`; empty if that is no JSON object."""
     with dropping(ValueError):
         document: CommandReply = json.loads(stdout)
         if isinstance(document, dict):

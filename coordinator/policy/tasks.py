@@ -1,7 +1,8 @@
 """Executes a policy's tasks for a job: hooks, the take, retention, verification, drills and notifications.
 
-Every command is a separate process (:mod:`subprocesses`). Nothing here raises: failures are logged, counted
-in the job's statistics and returned as an outcome.
+Every command is a separate process (:mod:`subprocesses`), on this machine or on the job's node
+(:mod:`node_takes`). Nothing here raises: failures are logged, counted in the job's statistics and returned as
+an outcome.
 
 A take runs the `before` hooks, the command, the `after` hooks, and then retention.
 """
@@ -14,6 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -123,6 +125,7 @@ class CommandTaskExecutor(TaskExecutor):
     """
 
     def __init__(self, settings: Settings, config: Path | None, log: Log) -> None:
+        self._settings = settings
         self._environment = {**os.environ, **settings.to_environment(), VIA: "policy"}
         if config is not None:
             self._environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
@@ -150,6 +153,10 @@ class CommandTaskExecutor(TaskExecutor):
 
         :param urgent: the job is about to lose its nodes, so a take waits as briefly as one with `--stop`.
         """
+        environment = self._command_environment(rules, urgent=urgent)
+        return await subprocesses.run([*CLI_ARGV, *words], environment, rules.timeout)
+
+    def _command_environment(self, rules: JobRules, *, urgent: bool) -> dict[str, str]:
         environment = self._environment_for(rules)
         if urgent:
             seconds = self._urgent_step_wait.total_seconds()
@@ -158,7 +165,7 @@ class CommandTaskExecutor(TaskExecutor):
             environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
         if rules.carry_size is not None:
             environment = {**environment, "CW_SNAPSHOT_CARRY_SIZE": str(rules.carry_size)}
-        return await subprocesses.run([*CLI_ARGV, *words], environment, rules.timeout)
+        return environment
 
     async def run_program(self, argv: Sequence[str], rules: JobRules) -> CommandResult:
         """Run one of our helper programs as a subprocess, within the policy's timeout."""
@@ -200,7 +207,13 @@ class CommandTaskExecutor(TaskExecutor):
         if rules.gpu:
             arguments.append("--gpu")
         begun_at = runtime.time()
-        completed = await self.run_command(arguments, rules, urgent=is_urgent)
+        completed = None
+        if rules.take_node and self._settings.cluster and not stops_job:
+            from cw_snapshot.coordinator.policy.node_takes import take_on_node  # it imports gRPC
+
+            environment = self._command_environment(rules, urgent=is_urgent)
+            completed = await take_on_node(self._settings.cluster, job, rules, environment)
+        completed = completed or await self.run_command(arguments, rules, urgent=is_urgent)
         if completed.code < 0:  # the take was killed, perhaps with its guard, so the job may be left stopped
             await asyncio.to_thread(recover_dead_operations)
         return await self.report_take(job, rules, why, run.stats, completed, begun_at)
@@ -304,9 +317,12 @@ class CommandTaskExecutor(TaskExecutor):
         request = RetentionRequest(
             retention=retention.model_dump(mode="json"), timezone=run.rules.zone, owner=run.stats.owner
         )
-        completed = await subprocesses.run(
-            [*_RETENTION_ARGV, run.job], self._environment_for(run.rules), _RETENTION_TIMEOUT, request
-        )
+        if run.rules.take_node:  # a leader of thousands of jobs can't start a process for each
+            completed = await self._retain_in_thread(run, request)
+        else:
+            completed = await subprocesses.run(
+                [*_RETENTION_ARGV, run.job], self._environment_for(run.rules), _RETENTION_TIMEOUT, request
+            )
         if completed.error == NotLeaderError.code:
             return
         if completed.code != ExitCode.OK:
@@ -317,6 +333,18 @@ class CommandTaskExecutor(TaskExecutor):
         if deleted:
             self._log(f"{run.job}: deleted {', '.join(deleted)}")
         await self._notifier.report_success(run)
+
+    async def _retain_in_thread(self, run: PolicyTaskRun, request: RetentionRequest) -> CommandResult:
+        from cw_snapshot.coordinator.policy.keeping import retain  # it imports numpy
+
+        work = runtime.in_background(partial(retain, self._settings, run.job, request, run.rules.term))
+        try:
+            code, reply = await asyncio.wait_for(
+                asyncio.wrap_future(work), _RETENTION_TIMEOUT.total_seconds()
+            )
+        except TimeoutError:
+            return CommandResult(ExitCode.UNREACHABLE, {"message": "the repository hangs"}, timed_out=True)
+        return CommandResult(code, reply)
 
     # -- looking after snapshots --------------------------------------------------------------
 

@@ -11,8 +11,9 @@ return it again meanwhile. So a job never has two runs at once.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from heapq import heappop, heappush
+import math
+from collections.abc import Callable, Collection, Mapping
+from heapq import heappop, heappush, nsmallest
 from typing import NamedTuple
 
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
@@ -22,6 +23,11 @@ from cw_snapshot.coordinator.policy.schedule.due import DueRun, LastRun, RunOutc
 
 _CLOCK_JUMP_SECONDS = 1.0
 """By how many seconds the wall clock must shift against the monotonic clock to count as having been set."""
+_ASK_AGAIN_SECONDS = 1.0
+"""After how long `Timetable.admit` is asked again about the runs that it has held back."""
+
+Admission = Callable[[Collection[str], Collection[str], int, Instant], list[str]]
+"""Chooses among the jobs whose runs are due. It also gets the jobs with a run, and how many it may choose."""
 
 
 class StartedRun(NamedTuple):
@@ -42,7 +48,12 @@ class Timetable:
 
     def __init__(self, parallel: int) -> None:
         self.parallel = parallel
+        self.admit: Admission | None = None
+        """Without it, the most overdue runs start first."""
         self.jobs: dict[str, ScheduledJob] = {}
+        self.waiting: dict[str, DueRun] = {}
+        """The runs that are due, and have left the heap."""
+        self._asks_again_at = -math.inf
         self.last_runs: dict[str, LastRun] = {}
         """The last run of each job that is scheduled, or has a run in progress."""
         self.running: dict[str, StartedRun] = {}
@@ -113,8 +124,20 @@ class Timetable:
             if next_ticks is None or next_ticks > now.ticks:
                 break
             ticks, _, job, why = heappop(self._heap)
-            started.append(self._begin(job, why, ticks, now))
+            self.waiting[job] = DueRun(ticks, why)
+        for job in self._choose(now):
+            run = self.waiting[job]
+            started.append(self._begin(job, run.why, run.ticks, now))
         return started
+
+    def _choose(self, now: Instant) -> list[str]:
+        room = self.parallel - len(self.running)
+        if room <= 0 or not self.waiting:
+            return []
+        if self.admit is None:
+            return nsmallest(room, self.waiting, key=lambda job: self.waiting[job].ticks)
+        self._asks_again_at = now.ticks + _ASK_AGAIN_SECONDS
+        return self.admit(self.waiting, self.running, room, now)
 
     def _begin(self, job: str, why: RunReason, ticks: float, now: Instant) -> StartedRun:
         self._unschedule(job)
@@ -159,6 +182,8 @@ class Timetable:
             ticks = self._next()
             if ticks is not None:
                 times.append(ticks)
+            if self.waiting:
+                times.append(max(min(run.ticks for run in self.waiting.values()), self._asks_again_at))
         return min(times, default=None)
 
     def _next(self) -> float | None:
@@ -173,6 +198,7 @@ class Timetable:
     def _unschedule(self, job: str) -> None:
         self._current.pop(job, None)
         self._urgent.pop(job, None)
+        self.waiting.pop(job, None)
 
     def _schedule(self, job: str, now: Instant) -> None:
         self._unschedule(job)

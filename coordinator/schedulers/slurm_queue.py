@@ -185,18 +185,19 @@ def single_job(number: int) -> SqueueJob | None:
 
 
 def unended_jobs() -> list[SqueueJob]:
-    """Return all jobs that run or wait. That costs the controller much more than `jobs_not_ended`."""
+    """Return all jobs that run or wait. That costs the controller much more than `states_of_jobs`."""
     jobs = map(parse_job, rows(_FIELDS, "--states=all"))
     return [job for job in jobs if job.state not in _ENDED]
 
 
-def jobs_not_ended() -> set[int]:
-    """Return the numbers of all jobs that run or wait. That costs the controller more than `active_jobs`."""
-    return {
-        _number(job)
-        for job, state in rows(("JobID", "State"), "--array", "--states=all")
-        if state not in _ENDED
-    }
+def states_of_jobs() -> dict[int, str]:
+    """Return the state of each job that Slurm remembers. That costs it more than `active_jobs`."""
+    return {_number(job): state for job, state in rows(("JobID", "State"), "--array", "--states=all")}
+
+
+def has_ended(state: str | None) -> bool:
+    """Return whether a job is over for good. None stands for a job that Slurm has forgotten."""
+    return state is None or state in _ENDED
 
 
 def cause_of_requeue(record: SlurmJobRecord) -> RequeueCause:

@@ -175,7 +175,7 @@ class _NextIncarnation:
             caller.job,
             incarnation,
             self._gathered.nodes,
-            caller.request.command,
+            jobs.recordable(caller.request.command),
             now_text(),
             labels=with_same_step(first_target.labels | gpu, on=hook),
             ends=first_target.ends,

@@ -71,6 +71,15 @@ def of_user(user: str) -> str:
     return of_account(user) or ROOT
 
 
+def owner_text(owner: str) -> str:
+    """Return an owner for people, such as `ada (uid:1000)` if this machine knows that user."""
+    uid = owner.removeprefix("uid:")
+    try:
+        return f"{pwd.getpwuid(int(uid)).pw_name} ({owner})" if uid != owner else owner
+    except (KeyError, ValueError, OverflowError):
+        return owner
+
+
 def owner_of_commit(commit: Commit) -> str:
     summary = cast("OwnedSummary[OwnerFields, OwnerFields]", commit.summary)
     owner = summary.get("owner")

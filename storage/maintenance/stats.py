@@ -9,6 +9,7 @@ import numpy as np
 
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+from cw_snapshot.storage.catalog.owners import owner_of_commit
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import SnapshotRef
@@ -51,6 +52,8 @@ class RepositoryStats:
     """Errors of objects that could not be read, and so are not counted."""
     kinds: dict[str, EntryKind] = field(default_factory=dict)
     """The kind of the entries under each name of `jobs`."""
+    owners: dict[str, int] = field(default_factory=dict)
+    """The stored bytes of each owner's snapshots, the largest first. Shared data counts for each owner."""
 
 
 def measure_repository(repository: Repository, *, threads: int) -> RepositoryStats:
@@ -66,6 +69,7 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
     snapshot_chunks: dict[SnapshotRef, ChunkMarks] = defaultdict(ChunkMarks)
     tree_counts = Counter[SnapshotRef]()
     kinds: dict[str, EntryKind] = {}
+    owner_chunks: dict[str, ChunkMarks] = defaultdict(ChunkMarks)
 
     def add(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
         """Add one tree to the totals of its snapshot, its job and the repository.
@@ -79,8 +83,11 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
         problems.extend(tree.problems)
         before = jobs[ref.job]
         snapshot_bytes_before = snapshot_chunks[ref].raw_bytes
+        all_marks = [all_chunks, job_chunks[ref.job], snapshot_chunks[ref]]
+        if kind_of(tree.commit) is EntryKind.SNAPSHOT:  # checkpoints and weights record no owner
+            all_marks.append(owner_chunks[owner_of_commit(tree.commit)])
         for use in tree.uses:
-            for marks in (all_chunks, job_chunks[ref.job], snapshot_chunks[ref]):
+            for marks in all_marks:
                 marks.add(use.pack, use.entries)  # these entries are chunks of the pack
         raw_bytes, data_bytes = _sizes(tree)
         # The first two sizes grow by the whole tree, and the third by the chunks that are new to its
@@ -126,6 +133,9 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
         garbage_bytes=garbage,
         problems=tuple(problems),
         kinds=kinds,
+        owners=dict(
+            Counter({owner: marks.stored_bytes for owner, marks in owner_chunks.items()}).most_common()
+        ),
     )
 
 

@@ -39,7 +39,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root]
 PAGE = images.CHECKOUT / "docs/guides/kubernetes-cluster.md"
 _BLOCK = re.compile(r"(?ms)^([^\n]*)\n\n```(\w*)\n(.*?)^```$")
 """The line before a block, its language, and its text."""
-_REPEATED = re.compile(r"kubectl get |kubectl exec .* -- cw-snapshot (list|cluster status)\b")
+_REPEATED = re.compile(r"kubectl get |kubectl exec .* -- cw-snapshot (list|cluster status|doctor)\b")
 """Commands that only look. A reader repeats them until the page's output appears."""
 _GPU_CHECKS = re.findall(r"(?m)^\$ (.* gpu-check .*)$", PAGE.read_text())
 _S3_SERVER = """
@@ -142,6 +142,8 @@ class Reader:
             self.stand_ins.pop(command)()
             return
         assert not re.search(r"<[\w-]+>", command), "nothing fills this placeholder"
+        if command.endswith("doctor"):  # it fails until the repository's key has reached the pods
+            command += " || :"
         printed = self.shell(command)
         try:
             if _REPEATED.match(command) and not shows(printed, sample):
@@ -245,6 +247,9 @@ def test_the_page_leads_to_a_job_that_heals(site: Kubernetes, tmp_path: Path) ->
         with ExitStack() as outage:
             reader = Reader(site, tmp_path, outage)
             reader.follow(page)
+            assert "repository-key" in (tmp_path / "repository-key.yaml").read_text()
+            policy = site.kubectl("get", "-n", "cw-snapshot", "cm/policy", "-o", "yaml")
+            assert "keep_completed_for" in policy
             team, (lost, survivor) = reader.team, reader.first
             assert reader.environment["NODE"] == node_of(lost)
             new, stayed = team.training(2)

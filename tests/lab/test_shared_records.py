@@ -18,6 +18,7 @@ import pytest
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.barrier import MIGRATION, RESTORE, Phase
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.lab import agents, namespaces
 from tests.support.engine import COMMAND, Done, eventually
 from tests.support.lab import healing
@@ -379,3 +380,18 @@ def test_a_leased_job_outlasts_an_outage(machines, terms, monkeypatch):
     assert waiting.wait(100) == 128 + signal.SIGTERM
     c.engine.ok("stop", "train")
     assert records(a).find("train").stopped
+
+
+@pytest.mark.slow
+def test_the_store_holds_no_secret_of_a_jobs_arguments(machines):
+    a, b, _ = machines
+    command = (*SLEEP, "--tokenizer=gpt2", "--api-key", "hunter2hunter2")
+    recorded = [*command[1:-1], "<redacted>"]
+    a.engine.ok("run", "--job-id", "train", "--nodes", "n1", *command)
+    assert records(a).find("train").command == recorded
+    a.engine.ok("take", "train", "--stop", *PATIENT)
+    b.engine.ok("restore", "latest:train", "--nodes", "n2")
+    assert records(a).find("train").command == recorded
+    store = open_store(Settings(a.engine.folder / "observer", cluster=a.lab.cluster_file))
+    stored = repr([store.list(folder) for folder in ("cluster-jobs", "operations")])
+    assert "gpt2" in stored and "hunter2" not in stored

@@ -324,6 +324,7 @@ def _etcd_settings(name: str, members: Mapping[str, str]) -> dict[str, str]:
         "PEER_CERT_ALLOWED_CN": "cw-snapshot-etcd",
         "AUTO_COMPACTION_MODE": "revision",
         "AUTO_COMPACTION_RETENTION": "1000",
+        "MAX_TXN_OPS": "1024",
     }
     return {f"ETCD_{key}": value for key, value in settings.items()}
 

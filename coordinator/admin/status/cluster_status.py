@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.cluster.hook_states import READY, readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
-from cw_snapshot.coordinator.cluster.running_trees import trees_of_whole_jobs
+from cw_snapshot.coordinator.cluster.loss.running_trees import trees_of_whole_jobs
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings

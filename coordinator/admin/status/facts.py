@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.policy.runner import runner_is_active
 from cw_snapshot.coordinator.policy.slurm.view import SlurmFacts
+from cw_snapshot.coordinator.records.fleet_report import FleetReport
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery
@@ -62,6 +63,7 @@ class StatusFacts:
         self.prune_failure = ""
         self.recoveries: list[PastRecovery] = []
         self.setbacks: list[CountedOutcome] = []
+        self.report = FleetReport()
 
         # What the nodes, the schedulers, the repository and the probes have answered.
         self.nodes: dict[str, NodeOverview] = {}

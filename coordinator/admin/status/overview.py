@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.policy.fleet.view import FleetView, combined
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, view_of
 from cw_snapshot.coordinator.protocol.lifecycle.protection import TakeStatus
 from cw_snapshot.coordinator.records import operation_records as records
+from cw_snapshot.coordinator.records.fleet_report import FleetReport
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
@@ -76,6 +77,8 @@ class StatusOverview:
     """How many of Slurm's or Kubernetes' jobs are protected. None unless a scheduler has listed its jobs."""
     setbacks: list[CountedOutcome] = field(default_factory=list)
     """The unchanged jobs that were not saved, were harmed or started anew within a day, the newest first."""
+    report: FleetReport = field(default_factory=FleetReport)
+    """The budgets, and what observed jobs would need. Empty unless a leader has published that lately."""
 
 
 def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
@@ -121,7 +124,7 @@ def _assess(facts: StatusFacts, settings: Settings) -> StatusOverview:
     for entries in facts.series.values():
         texts += [entry.text for entry in entries]
     redacted = _redact(facts, repository, facts.prune_failure, *facts.read_errors, *texts)
-    fleet = combined(_slurm_fleet(facts, now), facts.pods)  # after the redaction, since it quotes failures
+    fleet, report = _fleet_and_report(facts, now)  # after the redaction, since the view quotes failures
     return StatusOverview(
         host=records.host(),
         repository=redacted[repository],
@@ -142,6 +145,7 @@ def _assess(facts: StatusFacts, settings: Settings) -> StatusOverview:
         recoveries=facts.recoveries,
         fleet=fleet,
         setbacks=[replace(setback, evidence=redacted[setback.evidence]) for setback in setbacks],
+        report=report,
     )
 
 
@@ -151,6 +155,12 @@ def _why_schedule_is_unknown(facts: StatusFacts, job: JobOverview) -> str:
         return "" if facts.store_usable else "its policy is unknown"
     # A job in pods is scheduled by the runner on the node of its first rank.
     return f"no schedule is known here; the agent on {job.nodes[0]} keeps it" if job.nodes else ""
+
+
+def _fleet_and_report(facts: StatusFacts, now: float) -> tuple[FleetView | None, FleetReport]:
+    report = facts.report if facts.report.is_current(now) else FleetReport()
+    fleet = combined(_slurm_fleet(facts, now), facts.pods)
+    return fleet and fleet.with_refusals(report.refused_owners), report
 
 
 def _slurm_fleet(facts: StatusFacts, now: float) -> FleetView | None:

@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import is_always_on
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
-from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL, UNCHANGED_LABEL
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.documents import (
     HEALING,
@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
+from cw_snapshot.coordinator.records.fleet_report import read_report
 from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords, unimported_warning
 from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobRecord
@@ -111,6 +112,8 @@ def _read_records(facts: StatusFacts, settings: Settings, *, on_nodes: bool = Tr
     if cluster_store and facts.store_usable:
         with facts.noting_errors("outcomes of unchanged jobs"):
             facts.setbacks = read_totals(cluster_store, runtime.time()).setbacks
+    with facts.noting_errors("budgets"):
+        facts.report = read_report(open_store(settings)) if facts.store_usable else facts.report
     with facts.noting_errors("history of prunes"):
         facts.prune_failure = read_stats(leaders_documents or local_documents, REPOSITORY).message
     return facts
@@ -177,7 +180,8 @@ def _read_state_on_nodes(
     if is_recovered_by_us(record):
         facts.leaders_jobs.add(job.id)
     job.should_run = active and should_run(record)
-    if not (record.stopped or record.stop_asked):
+    # Slurm replaces the nodes of an unchanged job, so no policy heals it.
+    if not (record.stopped or record.stop_asked or UNCHANGED_LABEL in record.labels):
         facts.healable.add(job.id)
 
     migration = job_records.cluster.open_migration(job.id)

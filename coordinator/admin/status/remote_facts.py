@@ -13,6 +13,7 @@ from datetime import timedelta
 from cw_snapshot.coordinator.admin.status import remote_status
 from cw_snapshot.coordinator.admin.status.facts import StatusFacts
 from cw_snapshot.coordinator.admin.status.outages import JobAnswers, NodeOverview
+from cw_snapshot.coordinator.admin.status.risk import JobOverview, TimelineEvent
 from cw_snapshot.coordinator.admin.status.slurm_fleet import note_allocations, read_slurm
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import read_verdict
@@ -91,9 +92,10 @@ def ask_repository(facts: StatusFacts, settings: Settings, limit: timedelta) -> 
     restored_from_by_job = {
         job.id: job.restored_from for job in facts.jobs.values() if job.may_run or job.should_run
     }
+    reported = {job: _reported_snapshot(facts.jobs[job]) for job in restored_from_by_job}
     listings, failure = remote_status.collect_with_timeout(
         limit,
-        lambda: remote_status.recent_snapshots(settings, restored_from_by_job, facts.owners),
+        lambda: remote_status.recent_snapshots(settings, restored_from_by_job, facts.owners, reported),
     )
     if failure:
         facts.read_errors.insert(0, f"repository: {failure}")
@@ -113,6 +115,18 @@ def ask_repository(facts: StatusFacts, settings: Settings, limit: timedelta) -> 
         facts.find_or_add_job(name).snapshots = snapshots
         for snapshot in snapshots:
             snapshot.at = facts.take_started_at.get(snapshot.id, snapshot.at)
+
+
+def _reported_snapshot(job: JobOverview) -> TimelineEvent:
+    """Return the job's newest snapshot by its runner's statistics. Its id is empty if there is none."""
+    stats = job.stats
+    event = TimelineEvent(stats.newest, "snapshot", stats.newest_at, "ok")
+    # One from before this incarnation's start does not count as its own, whatever this says.
+    event.incarnation = job.incarnation
+    event.pause = stats.pauses[-1] if stats.pauses else None
+    event.seen = stats.seen_bytes
+    event.stored = stats.stored_bytes
+    return event
 
 
 def ask_probes(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:

@@ -30,6 +30,10 @@ _REQUESTS = 4000
 """The status page's budget of requests to the store. With many jobs, it reads fewer snapshots of each."""
 _FEWEST = 3
 """The fewest snapshots of each job that are read, even beyond that budget."""
+_MANY_JOBS = 500
+"""With more running jobs, a commit is not read if a policy runner has reported it. Of the other names in the
+repository, only so many are read: those with the newest entries.
+"""
 _LONGEST_POLL_SECONDS = 3600
 """poll(2) counts milliseconds in an int, which a long limit would overflow."""
 JOBS_AT_ONCE = 16
@@ -89,19 +93,32 @@ def describe_error(error: Exception) -> str:
 
 
 def recent_snapshots(
-    settings: Settings, running: Mapping[str, str], owners: Mapping[str, str]
+    settings: Settings,
+    running: Mapping[str, str],
+    owners: Mapping[str, str],
+    reported: Mapping[str, TimelineEvent] | None = None,
 ) -> Iterator[tuple[str, list[TimelineEvent], list[str]]]:
     """Yield each job's id, its recent snapshots in order, and the errors of those that can't be read. The
     same for each name of checkpoints or weights; an event's `kind` tells them apart.
 
     :param running: the jobs to read first, each with the snapshot it was restored from.
     :param owners: the owner of each job that has a record here. Other owners' snapshots are left out.
+    :param reported: by running job, its newest snapshot as a policy runner knows it.
     """
     repository = open_repository(settings)
     refs = defaultdict[str, list[SnapshotRef]](list, {job: [] for job in running})
     for ref in repository.list_snapshots():
         refs[ref.job].append(ref)
     marked_bad = bad_snapshots(repository)
+    others = sorted(refs.keys() - running.keys(), key=lambda name: refs[name][-1].snapshot)
+    for name in others[:-_MANY_JOBS]:
+        del refs[name]
+    if reported and len(running) > _MANY_JOBS:
+        for job, event in reported.items():
+            ref = SnapshotRef(job, event.id)
+            if refs[job][-1:] == [ref] and ref not in marked_bad:
+                del refs[job]
+                yield job, [event], []
     depth = min(RECENT, max(_FEWEST, _REQUESTS // max(1, len(refs))))
 
     def read(job: str, depth: int = depth) -> tuple[str, list[TimelineEvent], list[str]]:

@@ -25,6 +25,9 @@ from cw_snapshot.coordinator.protocol.messages.mirror import parse_budget
 _SECOND = timedelta(seconds=1)
 _HOUR = timedelta(hours=1)
 FREE_AFTER = timedelta(hours=2)
+KEPT = timedelta(days=7)
+"""How long the snapshots of an unchanged job stay after its end."""
+_MOST_PARALLEL = 1000
 _MILLISECOND = timedelta(milliseconds=1)
 _LONGEST_MTBF = timedelta(days=365_000)
 
@@ -102,6 +105,24 @@ def _web_address(value: str) -> str:
 def _free_after(value: timedelta) -> timedelta:
     if value < _HOUR:
         raise ValueError("must be at least 1h, or running takes could lose data that they rely on")
+    return value
+
+
+def _budget(value: Any) -> int:
+    size = parse_size(value)
+    # A small number lacks its unit, and would stop all takes.
+    if size < 1 << 20:
+        raise ValueError(f"{value!r} is less than 1M; give a size with its unit, such as 10G")
+    return size
+
+
+def _bandwidth(value: Any) -> int:
+    return _budget(str(value).removesuffix("/s"))
+
+
+def _within_kept(value: timedelta) -> timedelta:
+    if value > KEPT:
+        raise ValueError(f"must be at most {KEPT.days}d; pin the snapshots that are to stay longer")
     return value
 
 
@@ -424,8 +445,14 @@ class PolicyDocument(_Section):
 
     version: Annotated[Literal[1], BeforeValidator(_version)]
     store: StoreConfig | None = None
-    parallel: Annotated[int, Field(ge=1, le=1000)] = 4
-    """The maximum number of concurrent takes."""
+    parallel: Annotated[int, Field(ge=1, le=_MOST_PARALLEL)] = 4
+    """The maximum number of concurrent takes. With `bandwidth`, its default is 1000."""
+    bandwidth: Annotated[int, BeforeValidator(_bandwidth), _duration_schema("10G")] | None = None
+    """The bytes a second that all takes together may upload on average."""
+    storage_budget: Annotated[int, BeforeValidator(_budget), _duration_schema("500T")] | None = None
+    """The bytes that the repository may hold. Near that, old snapshots go, and then takes are refused."""
+    keep_completed_for: Annotated[Age, AfterValidator(_within_kept)] = KEPT
+    """How long the snapshots that a policy took of an unchanged job stay after that job has succeeded."""
     prune: bool = True
     """Whether to prune the repository every hour. That happens only if some policy has retention."""
     free_after: Annotated[Interval, AfterValidator(_free_after)] = FREE_AFTER
@@ -434,3 +461,9 @@ class PolicyDocument(_Section):
     """
     defaults: PolicyOptions = Field(default_factory=PolicyOptions)
     policies: list[JobPolicy] = Field(min_length=1)
+
+    @property
+    def most_takes(self) -> int:
+        """How many regular takes may run at once."""
+        has_only_bandwidth = self.bandwidth and "parallel" not in self.model_fields_set
+        return _MOST_PARALLEL if has_only_bandwidth else self.parallel

@@ -94,6 +94,8 @@ class RunningJob:
     """The codes of the findings, from the job's start or from its checks, that would refuse a take."""
     unsaved_rate: float = 0.0
     """How often in a second such a job is preempted without a save (`fleet/unsaved_rate.py`)."""
+    gpus: int = 0
+    """How many GPUs Slurm has given it; 0 if that is unknown."""
 
     @property
     def is_unchanged(self) -> bool:
@@ -153,6 +155,8 @@ class JobRules:
     """The token of this runner's leadership (see `election.py`), if it serves the job as a cluster's leader.
     The job's commands refuse to work once another runner leads.
     """
+    take_node: str = ""
+    """The node whose agent runs the job's takes; empty if this runner runs them."""
 
     @property
     def heals_jobs(self) -> bool:
@@ -330,6 +334,7 @@ def _adapted_to_job(rules: JobRules, job: RunningJob) -> JobRules:
     # An unchanged Slurm job: Slurm replaces its nodes, and a time limit ends it.
     if slurm_allocation.UNCHANGED_LABEL in job.labels:
         rules = replace(rules, recover=None, migrate=None, same_step=False, stop=False, stop_on_notice=False)
+        rules = replace(rules, take_node=job.hosts[0]) if job.hosts else rules
     # An unchanged Kubernetes job: after a stop, its pods would stay and resume it at once.
     if RUN_LABEL in job.labels:
         rules = replace(rules, same_step=False, mirror=0, stop=False, stop_on_notice=False)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 
 from cw_snapshot.coordinator.protocol.lifecycle.protection import fault_among
 from cw_snapshot.coordinator.records.gpu_drivers import LIFTING
+from cw_snapshot.coordinator.records.protection_switch import SWITCHED_OFF
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import OUT_OF_SERVICE
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import MOST_PODS
@@ -15,6 +16,8 @@ ReasonTexts = Mapping[str, tuple[str, str]]
 STEPS_TALK = "steps-talk"
 BETWEEN_STEPS = "between-steps"
 MPI = "mpi"
+OBSERVED = "observed"
+OVER_BUDGET = "over-budget"
 MOST_TASKS = 4096
 MOST_STEPS = 1000
 MOST_STEPS_AT_ONCE = 64
@@ -22,7 +25,12 @@ SHORT_GRACE_FIX = "raise Slurm's GraceTime, or the chart's `saveSeconds`"
 _GUIDE = "docs/guides/slurm-cluster.md"
 _CONTAINERS_REFERENCE = "docs/reference/slurm-containers.md"
 _COMMON_TEXTS = {
-    "observed": ("it would be protected, but its policy only observes", "write `unchanged_jobs: protect`"),
+    OBSERVED: ("it would be protected, but its policy only observes", "write `unchanged_jobs: protect`"),
+    SWITCHED_OFF: ("protection is turned off", "run `cw-snapshot cluster protection on`"),
+    OVER_BUDGET: (
+        "the repository is near its budget, so its owner's takes are refused",
+        "raise `storage_budget` in the policy file, or delete or unpin snapshots",
+    ),
     "too-young": ("it has no snapshot yet", "wait for its first take"),
     "takes-fail": ("its takes fail", "`cw-snapshot take --plan` with its id gives the fix"),
     "gpu-takes-stopped": (
@@ -31,7 +39,7 @@ _COMMON_TEXTS = {
     ),
     "overdue": (
         "its next snapshot is overdue",
-        "read the policy runner's log; if takes start late, raise `parallel` in the policy file",
+        "read the runner's log; if takes start late, raise the policy file's `bandwidth` or `parallel`",
     ),
     "not-restorable": (
         "a restore would refuse its newest snapshot",
@@ -126,6 +134,10 @@ SLURM_TEXTS = _COMMON_TEXTS | {
     ),
 }
 KUBERNETES_TEXTS = _COMMON_TEXTS | {
+    OBSERVED: (
+        "it would be protected, but is only observed",
+        "label its namespace with cw-snapshot/protect=true, and let its policy say `unchanged_jobs: protect`",
+    ),
     "not-selected": (
         "no policy selects it",
         "add one to the chart's `policy`; the job's next run is protected",

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Set
 from dataclasses import asdict, dataclass, replace
 from typing import TypedDict
 
-from cw_snapshot.coordinator.policy.fleet.reasons import ReasonTexts
+from cw_snapshot.coordinator.policy.fleet.reasons import OBSERVED, OVER_BUDGET, SLURM_TEXTS, ReasonTexts
 from cw_snapshot.coordinator.protocol.lifecycle.protection import ProtectionFacts, protection_of
+
+_MOST_GROUPS_OF_REASON = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +40,8 @@ class FleetJob:
     needed_grace_seconds: int | None = None
     gpu_costs: str = ""
     """What it pays between takes; known from its first take on."""
+    owner: str = ""
+    """As in its snapshots: `uid:N` or `kubernetes:NAMESPACE`."""
 
     def judged(self, facts: ProtectionFacts, texts: ReasonTexts, now: float) -> FleetJob:
         """Return the job with the verdict on these facts."""
@@ -56,6 +61,11 @@ class FleetJob:
             return job
         text, fix = texts.get(reason.code, (reason.code, ""))
         return replace(job, code=reason.code, reason=text, evidence=reason.evidence, fix=fix)
+
+    @property
+    def is_observed(self) -> bool:
+        """Whether it would be protected if its policy asked for that."""
+        return self.code == OBSERVED
 
     @property
     def is_short_of_grace(self) -> bool:
@@ -92,6 +102,22 @@ class FleetView:
         return [job for job in self.jobs if not job.code]
 
     @property
+    def observed(self) -> list[FleetJob]:
+        return [job for job in self.jobs if job.is_observed]
+
+    def with_refusals(self, owners: Set[str]) -> FleetView:
+        """Return the view with the true reason for the overdue jobs of owners whose takes are refused."""
+        reason, fix = SLURM_TEXTS[OVER_BUDGET]  # the same under both schedulers
+        return FleetView(
+            [
+                replace(job, code=OVER_BUDGET, reason=reason, fix=fix)
+                if job.code == "overdue" and job.owner in owners
+                else job
+                for job in self.jobs
+            ]
+        )
+
+    @property
     def fresh(self) -> list[FleetJob]:
         return [job for job in self.jobs if job.has_fresh_snapshot]
 
@@ -123,11 +149,17 @@ class FleetView:
 
     @property
     def by_reason(self) -> list[list[FleetJob]]:
-        """Return the unprotected jobs in groups that need the same fix, the most GPUs first."""
+        """Return the unprotected jobs in groups that need the same fix, the most GPUs first.
+
+        If a reason has many different pieces of evidence, its jobs form one group. The first job of a group
+        is its largest, and is the example.
+        """
+        unprotected = sorted((job for job in self.jobs if job.code), key=lambda job: -job.gpus)
+        evidence_counts = Counter(code for code, _ in {(job.code, job.evidence) for job in unprotected})
         groups: dict[tuple[str, str], list[FleetJob]] = {}
-        for job in self.jobs:
-            if job.code:
-                groups.setdefault((job.code, job.evidence), []).append(job)
+        for job in unprotected:
+            evidence = job.evidence if evidence_counts[job.code] <= _MOST_GROUPS_OF_REASON else ""
+            groups.setdefault((job.code, evidence), []).append(job)
         return sorted(groups.values(), key=lambda jobs: (-gpus_of(jobs), -len(jobs)))
 
     @property

@@ -66,6 +66,8 @@ class Healer:
         self._election = election
         self.pods = PodHealing(settings, context.log)
         context.pods = self.pods
+        self.among: Callable[[list[RunningJob]], list[RunningJob]] = list
+        """Returns those of the listed jobs that may be healed at all. It may block."""
         self._woken = asyncio.Event()
         self._recent_records = RecentRecords()
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
@@ -202,7 +204,7 @@ class Healer:
         """Return, by job id, the rules of those jobs that a policy recovers or migrates."""
         in_pods = {job.id for job in jobs if job.namespace}
         if in_pods:
-            jobs = await asyncio.to_thread(self.pods.annotate, jobs)
+            jobs = await asyncio.to_thread(lambda: self.pods.annotate(self.among(jobs)))
         rules_by_job = {}
         for job, rules in assign_rules(document, jobs).items():
             # Kubernetes replaces a lost pod, and the standbys restore the job.

@@ -216,7 +216,7 @@ def _cluster_jobs(
     from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
     from cw_snapshot.coordinator.cluster.hook_states import policy_view
     from cw_snapshot.coordinator.cluster.jobs import findings_of, may_run
-    from cw_snapshot.coordinator.cluster.running_trees import FEW_JOBS, trees_of_whole_jobs
+    from cw_snapshot.coordinator.cluster.loss.running_trees import FEW_JOBS, trees_of_whole_jobs
     from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
     cluster = Cluster.load(settings.cluster)

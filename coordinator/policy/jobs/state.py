@@ -152,6 +152,15 @@ class JobStats:
             return SaveCost(cached_seconds, times.pause, prefers_caches=True)
         return SaveCost(times.durable, times.pause)
 
+    def interval(self) -> float | None:
+        """Return the seconds between two regular takes; None if the job has no schedule."""
+        expression = self.schedule.get("cron")
+        if not expression:
+            return self.schedule.get("every")
+        cron = Cron(expression, self.schedule.get("timezone", "UTC"))
+        next_take = cron.next_after(self.safe_at)
+        return cron.next_after(next_take) - next_take
+
     def fresh_until(self) -> float:
         """Return the time after which a regular take was missed; infinity if the job has no schedule."""
         every = self.schedule.get("every")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import replace
 from functools import cache, partial
 
@@ -17,13 +17,22 @@ from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
+from cw_snapshot.coordinator.policy.budgets.bandwidth import TakeDemand
+from cw_snapshot.coordinator.policy.config.model import KEPT, PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.fleet.reasons import SHORT_GRACE_FIX, pod_event_text
 from cw_snapshot.coordinator.policy.fleet.repeating import repeat
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
-from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken, expire_runs
-from cw_snapshot.coordinator.policy.kubernetes.listing import ListedRun, labelled_namespaces, read_kubernetes
+from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken, ended_runs, expire_runs
+from cw_snapshot.coordinator.policy.kubernetes.grants import TakeGranter, demands_of_pods, read_grants
+from cw_snapshot.coordinator.policy.kubernetes.listing import (
+    KubernetesFacts,
+    ListedRun,
+    labelled_namespaces,
+    read_kubernetes,
+)
 from cw_snapshot.coordinator.policy.kubernetes.rebuilding import rebuild_runs
 from cw_snapshot.coordinator.policy.kubernetes.steering import PodSteerer
 from cw_snapshot.coordinator.policy.kubernetes.view import PUBLISH_SECONDS, judged_runs
@@ -46,8 +55,10 @@ from cw_snapshot.coordinator.records.unprotected import (
 )
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
+from cw_snapshot.errors import CwError
 
 _NOTE_SECONDS = 2
+_GRANT_SECONDS = 5
 _LOOK_SECONDS = 20
 _ABANDON_SECONDS = 60
 _EXPIRY_SECONDS = 900
@@ -71,8 +82,14 @@ def _event_of(job: FleetJob) -> tuple[str, EventReason, str]:
 
 class KubernetesFleet:
     def __init__(
-        self, api: KubernetesApi, settings: Settings, leads: Callable[[], bool], log: Callable[[str], None]
+        self,
+        api: KubernetesApi,
+        settings: Settings,
+        leads: Callable[[], bool],
+        log: Callable[[str], None],
+        admission: TakeAdmission | None = None,
     ) -> None:
+        self.policy: PolicyDocument | None = None
         self.settings = settings
         """The global settings, with the policy file's repository."""
         self._api = api
@@ -88,11 +105,18 @@ class KubernetesFleet:
         self._view: FleetView | None = None
         self._checker = StoreChecker(self._documents.store)
         self._steerer = PodSteerer(api, self._documents, log)
+        self._admission = admission or TakeAdmission()
+        self._granter: TakeGranter | None = None
+        self._demands: list[TakeDemand] = []
+        self._observed: list[ListedRun] = []
+        """The observed runs of the last look."""
+        self._interrupted: list[float] = []
 
     async def run(self, _on_change: Callable[[], None]) -> None:
         """Work until cancelled."""
         loops = [
             ("the takes of pods can't be published", self._publish, _NOTE_SECONDS, lambda: True),
+            ("the leader's grants can't be read", self._read_grants, _GRANT_SECONDS, self._needs_grants),
             ("the labelled namespaces can't be listed", self._look, _LOOK_SECONDS, self._leads),
             ("the outcomes of pods can't be counted", self._count, _LOOK_SECONDS, self._leads),
             ("unwrapped pods can't be looked for", self._abandon, _ABANDON_SECONDS, self._leads),
@@ -128,12 +152,67 @@ class KubernetesFleet:
                 refusal=stats.refusal,
                 gpu_costs=stats.gpu_costs,
                 gpu_kinds=None if stats.gpu_kinds is None else tuple(stats.gpu_kinds),
+                stored_bytes=stats.stored_bytes if stats.good else None,
+                every=stats.interval(),
+                is_waiting=job.id in self._admission.waiting_pods,
             )
             takes_with_runs.append((takes, job.labels.get(RUN_LABEL, "")))
         self._takes = takes_with_runs
 
-    def view(self) -> FleetView | None:
+    def view(self, _silent: Set[str] = frozenset()) -> FleetView | None:
         return self._view if self._leads() else None
+
+    def with_gpus(self, jobs: Sequence[RunningJob]) -> Sequence[RunningJob]:
+        return jobs  # only the leader knows them, and it weighs the jobs itself
+
+    def saving_jobs(self) -> set[str]:
+        return set()
+
+    def demands_of_others(self) -> Sequence[TakeDemand]:
+        return self._demands
+
+    def ended_jobs(self) -> dict[tuple[str, str], float]:
+        if labelled_namespaces(self._api) is None:
+            return {}
+        return ended_runs(self._documents, cache(lambda path: self._api.get(path, dict, cached=False)))
+
+    def pop_interruptions(self) -> list[float]:
+        return [self._interrupted.pop() for _ in range(len(self._interrupted))]
+
+    def _needs_grants(self) -> bool:
+        has_budget = bool(self.policy and self.policy.bandwidth)
+        if not (has_budget and self._admission.waiting_pods):
+            # An earlier grant must not start the next take, and the first take must ask too.
+            self._admission.grants = frozenset() if has_budget else None
+            return False
+        return True
+
+    def _read_grants(self) -> None:
+        grants = None
+        with dropping(CwError):  # takes go on while the API server is away
+            grants = read_grants(open_store(self.settings), runtime.time())
+        self._admission.grants = grants
+
+    def _grant(self, facts: KubernetesFacts, now: float) -> None:
+        self._demands = demands_of_pods(facts, now)
+        rate = self.policy.bandwidth if self.policy else None
+        if rate:
+            if self._granter is None or self._granter.budget.rate != rate:
+                self._granter = TakeGranter(open_store(self.settings), rate)
+            self._granter.grant(facts, self._demands, now)
+
+    def _count_interruptions(self, facts: KubernetesFacts, observed: list[ListedRun], now: float) -> None:
+        """Count the runs of the last look that have a disrupted pod now. A pod that has gone between two
+        looks is missed, since nothing tells why it has.
+        """
+
+        def is_disrupted(listed: ListedRun) -> bool:
+            return any((listed.run.namespace, pod) in facts.disrupted_pods for pod in listed.pods)
+
+        self._interrupted += [
+            listed.gpus * max(0, now - listed.started) for listed in self._observed if is_disrupted(listed)
+        ]
+        self._observed = [listed for listed in observed if not is_disrupted(listed)]
 
     def _publish(self) -> None:
         """Publish how each job's takes go, if that has changed or `PUBLISH_SECONDS` have passed."""
@@ -161,6 +240,8 @@ class KubernetesFleet:
         now = runtime.time()
         judged = list(judged_runs(facts, set(ClusterFile.load(self.settings.cluster).nodes), now))
         self._view = FleetView([job for _, job in judged])
+        self._count_interruptions(facts, [listed for listed, job in judged if job.is_observed], now)
+        self._grant(facts, now)
         first_pods = {(listed.run.namespace, listed.pods[0]) for listed, _ in judged}
         self._posted = {pod: posted for pod, posted in self._posted.items() if pod in first_pods}
         due = [(listed, job) for listed, job in judged if self._is_event_due(listed, job, now)]
@@ -209,7 +290,10 @@ class KubernetesFleet:
         # Bypass the API server's cache: a new workload that it lacks would count as deleted.
         read_owner = cache(lambda path: self._api.get(path, dict, cached=False))
         get_repository = cache(lambda: audit.audit_deletions(self.settings, open_repository(self.settings)))
-        for snapshot in expire_runs(self._documents, read_owner, get_repository, runtime.time()):
+        kept_completed = self.policy.keep_completed_for if self.policy else KEPT
+        for snapshot in expire_runs(
+            self._documents, read_owner, get_repository, runtime.time(), kept_completed
+        ):
             self._log(f"snapshot {snapshot} has expired: nothing resumes its run")
 
     def _forget_departed_nodes(self) -> None:

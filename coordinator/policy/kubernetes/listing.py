@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import cache
 from http import HTTPStatus
 from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.policy.fleet.reasons import OBSERVED
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord
 from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRun, PodRunRecord
+from cw_snapshot.coordinator.records.protection_switch import read_switch
 from cw_snapshot.coordinator.records.store.interface import ClusterStore
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason, read_node_faults
-from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, has_ended, pod_path
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, has_ended, pod_path, true_conditions
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import wrapping
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import ReadOwner, RunMember, member_of
 
@@ -41,6 +44,8 @@ class ListedRun:
     """What admission has added to its pods' grace periods, at least."""
     no_retries: UnprotectedReason | None = None
     """Why its owner would not survive the next eviction."""
+    started: float = 0
+    """When its newest pod has started."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +56,10 @@ class KubernetesFacts:
     warnings: list[str]
     node_faults: Mapping[str, UnprotectedReason] = field(default_factory=dict)
     stopped_drivers: list[DriverRecord] = field(default_factory=list)
+    is_off: bool = False
+    """Whether `cluster protection off` is in force."""
+    disrupted_pods: Set[tuple[str, str]] = frozenset()
+    """The namespace and name of each pod that is being evicted or preempted, or has lost its node."""
 
 
 def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
@@ -79,17 +88,24 @@ def read_kubernetes(
     runs: list[ListedRun] = []
     warnings = []
     waiting_nodes = set()
+    disrupted_pods = set()
     read = _reader_of_lists(api)
     for namespace, label_value in namespaces.items():
-        if label_value == "true":
+        if label_value in ("true", "observe"):
             pods = _items(
                 api, pod_path(namespace), fieldSelector="status.phase!=Succeeded,status.phase!=Failed"
             )
-            runs += runs_among(pods, read)
+            runs += runs_among(pods, read, is_observed=label_value == "observe")
+            disrupted_pods |= {
+                (namespace, pod["metadata"]["name"])
+                for pod in pods
+                if "DisruptionTarget" in true_conditions(pod)
+            }
             waiting_nodes |= {pod["spec"].get("nodeName") for pod in pods if _needs_driver_now(pod)}
         elif label_value != "false":
             warnings.append(
-                f"namespace {namespace} is not protected: its label {wrapping.PROTECT_LABEL} must be `true`"
+                f"namespace {namespace} is not protected: its label {wrapping.PROTECT_LABEL} must be `true` "
+                "or `observe`"
             )
     warnings += _missing_drivers(api, sorted(filter(None, waiting_nodes)))
     return KubernetesFacts(
@@ -99,11 +115,16 @@ def read_kubernetes(
         warnings,
         read_node_faults(cluster_store),
         stopped_drivers(cluster_store, runtime.time()),
+        read_switch(documents.store).is_off,
+        disrupted_pods,
     )
 
 
-def runs_among(pods: Sequence[Any], read: ReadOwner) -> Iterator[ListedRun]:
-    """Group the running pods of one namespace into runs."""
+def runs_among(pods: Sequence[Any], read: ReadOwner, *, is_observed: bool = False) -> Iterator[ListedRun]:
+    """Group the running pods of one namespace into runs.
+
+    :param is_observed: the namespace's label says `observe`, so admission leaves its pods alone.
+    """
     members: defaultdict[str, list[tuple[RunMember, Any]]] = defaultdict(list)
     for pod in filter(_is_of_running_job, pods):
         member = member_of(pod, read)
@@ -114,8 +135,12 @@ def runs_among(pods: Sequence[Any], read: ReadOwner) -> Iterator[ListedRun]:
         run_pods = [pod for _, pod in ranked]
         unwrapped = [pod for pod in run_pods if not wrapping.is_wrapped(pod)]
         reason = first_member.reason
+        no_retries = next((member.no_retry.reason for member, _ in ranked if member.no_retry), None)
         if unwrapped:
-            reason = wrapping.why_left_alone(unwrapped[0]) or reason or UnprotectedReason("not-wrapped")
+            reason = wrapping.why_left_alone(unwrapped[0]) or reason
+            if is_observed:
+                reason = reason or _why_only_observed(unwrapped[0], no_retries)
+            reason = reason or UnprotectedReason("not-wrapped")
         yield ListedRun(
             first_member.run,
             [pod["metadata"]["name"] for pod in run_pods],
@@ -123,8 +148,22 @@ def runs_among(pods: Sequence[Any], read: ReadOwner) -> Iterator[ListedRun]:
             sum(wrapping.gpus_in(container) for pod in run_pods for container in pod["spec"]["containers"]),
             reason,
             min(map(wrapping.save_seconds_of, run_pods)),
-            next((member.no_retry.reason for member, _ in ranked if member.no_retry), None),
+            no_retries,
+            max(map(_start_time, run_pods)),
         )
+
+
+def _why_only_observed(pod: Any, no_retries: UnprotectedReason | None) -> UnprotectedReason:
+    """Return what the driver would have against a pod that admission would wrap."""
+    shared_volume = wrapping.empty_dir_of_sidecar(pod)
+    if shared_volume:
+        return UnprotectedReason("shared-empty-dir", shared_volume)
+    return no_retries or UnprotectedReason(OBSERVED)
+
+
+def _start_time(pod: Any) -> float:
+    text = pod["status"].get("startTime")
+    return datetime.fromisoformat(text).timestamp() if text else 0
 
 
 def _is_of_running_job(pod: Any) -> bool:

@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.protocol.messages.checkup import NodeKind
 from cw_snapshot.coordinator.records.commands import digest
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
+from cw_snapshot.coordinator.records.protection_switch import read_switch
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import affinity
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.affinity import KIND_LABEL, RELEASE_PREFIX
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import WRAPPED_LABEL, labels_of
@@ -105,7 +106,8 @@ class PodSteerer:
 
         entries: dict[str, str] = {}
         try:
-            entries = self._entries(settings, nodes, waiting)
+            if not read_switch(self._documents.store).is_off:
+                entries = self._entries(settings, nodes, waiting)
         finally:  # a repository or an agent that is away must keep no pod waiting
             steered_tokens = {entry.partition(" ")[0] for entry in entries.values()}
             released = waiting.keys() - steered_tokens - {""}

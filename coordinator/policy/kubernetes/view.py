@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, L
 from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import stopped_kinds
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms, ProtectionFacts, TakeStatus
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRunRecord
+from cw_snapshot.coordinator.records.protection_switch import SWITCHED_OFF
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 
@@ -51,7 +52,7 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
             pod_keys = [(namespace, pod) for pod in listed.pods]
             takes = next((takes_by_pod[key] for key in pod_keys if key in takes_by_pod), None)
         silent = set(listed.nodes) - agents
-        objection = _objection(listed, record, is_taken=takes is not None)
+        objection = _objection(listed, record, is_taken=takes is not None, is_off=facts.is_off)
         if objection is None and not silent:  # a missing agent is the cause of what follows
             objection = _why_not_taken(listed, record, takes, now) or listed.no_retries
         protection = ProtectionFacts(
@@ -64,7 +65,12 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
         )
         why_anew = record.generation.why_anew if record else ""
         job = FleetJob(
-            listed.run.title, namespace, compress(listed.nodes), listed.gpus, started_anew=why_anew
+            listed.run.title,
+            namespace,
+            compress(listed.nodes),
+            listed.gpus,
+            started_anew=why_anew,
+            owner=f"kubernetes:{namespace}",
         )
         yield listed, job.judged(protection, KUBERNETES_TEXTS, now)
 
@@ -89,13 +95,17 @@ def _take_status(takes: PodJobTakes, record: PodRunRecord | None) -> TakeStatus:
     )
 
 
-def _objection(listed: ListedRun, record: PodRunRecord | None, *, is_taken: bool) -> UnprotectedReason | None:
+def _objection(
+    listed: ListedRun, record: PodRunRecord | None, *, is_taken: bool, is_off: bool
+) -> UnprotectedReason | None:
     """Return what the run's pods, their owner or its record have against protecting it."""
     if record is None and is_taken:
         # A pod that starts cw-standby itself has a reason against it, but is taken all the same.
         if listed.reason is None:
             return UnprotectedReason("not-adopted", "the record of its run was deleted")
         return None
+    if is_off:
+        return UnprotectedReason(SWITCHED_OFF)
     if record and listed.run.is_elastic and listed.run.size != record.run.size:
         return listed.reason or UnprotectedReason("elastic", f"from {record.run.size} to {listed.run.size}")
     return listed.reason or (record.reason if record else None)

@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME, StepSurvey, survey_steps
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.redaction import without_secrets
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
 from cw_snapshot.coordinator.policy.fleet import reasons
@@ -260,7 +261,7 @@ class StepAdopter:
             id=job_id,
             incarnation=0,
             nodes=survey.nodes,
-            command=(first_task.get("container") or first_task)["command"],
+            command=without_secrets((first_task.get("container") or first_task)["command"]),
             started=now_text(),
             labels=labels,
             owner=owner,

@@ -116,9 +116,11 @@ class AttemptTracker:
         waiting = [record for record in records if record.steps]
         if waiting and runtime.monotonic() - self._listed_at > _WHOLE_QUEUE_SECONDS:
             self._listed_at = runtime.monotonic()
-            alive = slurm_queue.jobs_not_ended()
-            ended = [record for record in waiting if record.number not in alive]
+            states = slurm_queue.states_of_jobs()
+            ended = [record for record in waiting if slurm_queue.has_ended(states.get(record.number))]
             for record in ended[:JOBS_IN_A_LOOK]:
+                # A handler of SIGTERM may exit with 0, and leave its step unfinished.
+                record.has_completed = states.get(record.number) == "COMPLETED" and not record.unfinished
                 self._end(record)
             if len(ended) > JOBS_IN_A_LOOK:
                 self._listed_at = -math.inf  # go on in the next look

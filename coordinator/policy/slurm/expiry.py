@@ -3,30 +3,49 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 
-from cw_snapshot.coordinator.policy.fleet.expiry import KEPT, delete_unpinned
+from cw_snapshot.coordinator.policy.config.model import KEPT
+from cw_snapshot.coordinator.policy.fleet.expiry import delete_unpinned
 from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.storage.catalog.repository import Repository
 
 
-def expire(documents: SlurmDocuments, opened: Callable[[], Repository], now: float) -> Iterator[str]:
+def expire(
+    documents: SlurmDocuments, opened: Callable[[], Repository], now: float, kept_completed: timedelta = KEPT
+) -> Iterator[str]:
     """Delete the snapshots and records of jobs that ended over `KEPT` ago. Yield each snapshot's id.
 
     :param opened: returns the repository; called only if there is something to delete.
+    :param kept_completed: as the policy file's `keep_completed_for`.
     """
     expired = {
-        key: record for key, record in documents.ended().items() if now - record.ended > KEPT.total_seconds()
+        key: record
+        for key, record in documents.ended().items()
+        if now - record.ended > (kept_completed if record.has_completed else KEPT).total_seconds()
     }
     if not expired:
         return
     repository = opened()
     for key, record in expired.items():
-        has_pinned = False
+        is_early = now - record.ended <= KEPT.total_seconds()
+        owner = of_uid(record.uid)
+        has_left = False
         for step in record.steps:
-            owner = of_uid(record.uid)
-            has_pinned |= yield from delete_unpinned(repository, step.id, owner, step.adopted, record.ended)
+            has_left |= yield from delete_unpinned(
+                repository, step.id, owner, step.adopted, record.ended, is_early
+            )
             documents.delete(f"{SCHEDULES}/{step.id}.json")
-        if not has_pinned:  # else it expires once it is unpinned
+        if not has_left:
             documents.delete(key)
+
+
+def ended_jobs(documents: SlurmDocuments) -> dict[tuple[str, str], float]:
+    """Return when each step has ended whose snapshots have yet to expire, by its owner and id."""
+    return {
+        (of_uid(record.uid), step.id): record.ended
+        for record in documents.ended().values()
+        for step in record.steps
+    }

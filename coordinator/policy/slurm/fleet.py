@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL, UNCHANGED_LABEL, AllocationEndTimes
+from cw_snapshot.coordinator.policy.budgets.bandwidth import TakeDemand
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election
@@ -75,6 +77,28 @@ class SlurmFleet(AllocationEndTimes):
             is_restored = bool(job.leaders_record and job.leaders_record.restored_from)
             takes = states[job.id].stats.take_status(job.id, is_restored=is_restored)
             self._statuses.append(JobSnapshotStatus(takes, job.labels[JOB_LABEL], job.owner, nodes=job.hosts))
+
+    def with_gpus(self, jobs: Sequence[RunningJob]) -> Sequence[RunningJob]:
+        """Return the jobs, each with the GPUs of its allocation."""
+        queue = self._watcher.queue if self._watcher else {}
+        allocations = (queue.get(job.labels.get(JOB_LABEL, "")) for job in jobs)
+        return [
+            replace(job, gpus=allocation.gpus) if allocation else job
+            for job, allocation in zip(jobs, allocations, strict=True)
+        ]
+
+    def saving_jobs(self) -> set[str]:
+        return self._watcher.saving_jobs() if self._watcher else set()
+
+    def demands_of_others(self) -> Sequence[TakeDemand]:
+        return ()  # the leader takes all of Slurm's jobs
+
+    def ended_jobs(self) -> dict[tuple[str, str], float]:
+        return self._watcher.ended_jobs() if self._watcher else {}
+
+    def pop_interruptions(self) -> list[float]:
+        interrupted = self._watcher.interruptions.interrupted if self._watcher else []
+        return [interrupted.pop() for _ in range(len(interrupted))]
 
     def queue(self) -> list[slurm_queue.SqueueJob]:
         return list(self._watcher.queue.values()) if self._watcher else []

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from functools import partial
 
@@ -169,6 +169,14 @@ class SlurmSteerer:
                 if self._nodes:
                     self._exclude(settings, record)
                 self._store(record, replace(record.steering, applied_after=record.attempt))
+
+    def release(self, records: Iterable[SlurmJobRecord]) -> None:
+        """Take out all nodes that we have excluded for these jobs, since none of them will be restored."""
+        for record in records:
+            current = self._documents.find(record.number, record.uid) if record.steering.added else None
+            if current and current.steering.added:
+                with isolate_job_errors(f"{record.number} of Slurm", self._log):
+                    self._lift(current)
 
     def _ask_nodes(self, settings: Settings) -> None:
         if runtime.monotonic() - self._asked_at > _KINDS_SECONDS:

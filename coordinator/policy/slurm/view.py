@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord, stopped_kinds
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms, ProtectionFacts, TakeStatus
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
+from cw_snapshot.coordinator.records.protection_switch import SWITCHED_OFF
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
@@ -79,7 +80,9 @@ def view_of(
         facts = replace(_facts_of(job, record, statuses, slurm, silent), has_runner=has_runner)
         causes = [record.why_anew, *(start.why for start in record.starts.values())]
         why_anew = "; ".join(cause for cause in causes if cause)
-        fleet_job = FleetJob(job.name, job.user, job.hostlist, job.gpus, started_anew=why_anew)
+        fleet_job = FleetJob(
+            job.name, job.user, job.hostlist, job.gpus, started_anew=why_anew, owner=of_uid(job.uid)
+        )
         jobs.append(fleet_job.judged(facts, SLURM_TEXTS, now))
     return FleetView(jobs)
 
@@ -120,6 +123,9 @@ def _objection(
     job: SqueueJob, fleet: FleetDocument, record: SlurmJobRecord, *, is_taken: bool
 ) -> UnprotectedReason | None:
     """Return what Slurm or the job's record has against protecting it."""
+    runs_own_commands = is_taken and not record.running
+    if fleet.is_off and not runs_own_commands:
+        return UnprotectedReason(SWITCHED_OFF)
     step_reasons = [reason for step, reason in record.reasons.items() if step != BATCH]
     if not is_taken:
         # The batch script's reason comes last, and counts only if no protected step runs.

@@ -23,16 +23,17 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
 from cw_snapshot.coordinator.policy.election import Election
-from cw_snapshot.coordinator.policy.fleet.expiry import KEPT
 from cw_snapshot.coordinator.policy.fleet.repeating import repeat
 from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.slurm import expiry, publishing, saving
 from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob, StepAdopter
 from cw_snapshot.coordinator.policy.slurm.attempts import JOBS_IN_A_LOOK, AttemptTracker
+from cw_snapshot.coordinator.policy.slurm.interruptions import InterruptionCounter
 from cw_snapshot.coordinator.policy.slurm.rebuilding import RecordRebuilder, may_be_behind
 from cw_snapshot.coordinator.policy.slurm.reviews import StepReviewer
 from cw_snapshot.coordinator.policy.slurm.steering import SlurmSteerer
@@ -45,11 +46,13 @@ from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.protection_switch import ProtectionSwitch, read_switch
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, id_prefix
 from cw_snapshot.coordinator.records.slurm.saves import SaveReport, take_reports
 from cw_snapshot.coordinator.records.slurm.step_reports import ReportedSteps, delete_old_reports
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.records.store_check import RENEW_SECONDS, StoreChecker
 from cw_snapshot.coordinator.records.unprotected import read_node_faults
@@ -69,6 +72,13 @@ _CHECK_SECONDS = 120.0
 """For how long requeued jobs are left alone while their records are being rebuilt."""
 _REPORTS_AT_ONCE = 8
 """How many ended saves get their hooks, webhook and retention at a time. No job waits for those."""
+
+
+def _is_observed(job: SqueueJob, fleet: FleetDocument) -> bool:
+    if fleet.is_off or not job.holds_nodes:
+        return False
+    rule = rule_for(fleet.rules, job.partition, job.account, job.user)
+    return rule is not None and rule.mode == "observe"
 
 
 class SlurmWatcher:
@@ -93,6 +103,7 @@ class SlurmWatcher:
         # The plugin's rules.
         self._fleet: FleetDocument | None = None
         self._renewed_at = -math.inf
+        self._switch = ProtectionSwitch()
         self._cluster_name = ""
         self._rules_sent: dict[str, FleetDocument] = {}
         """The rules that each node has accepted, by node."""
@@ -105,6 +116,7 @@ class SlurmWatcher:
         self._queued: list[SlurmJobRecord] = []
         """The records of the jobs that have given up their nodes."""
 
+        self.interruptions = InterruptionCounter()
         self._reviewer = StepReviewer(self._documents, self._jobs, log)
         self._terms_reader = NoticeTermsReader()
         self._stopped_drivers: list[DriverRecord] = []
@@ -202,14 +214,23 @@ class SlurmWatcher:
 
     def _renew(self) -> FleetDocument:
         """Return the plugin's rules. Compute and publish them again if they are old."""
+        switch = self._switch
+        with dropping(ClusterStoreUnreachableError):  # the election reports that
+            switch = read_switch(self._documents.store)
+        if switch != self._switch:
+            self._switch = switch
+            self._mark_rules_stale()
         if self._fleet is None or runtime.monotonic() - self._renewed_at > _RENEW_SECONDS:
             policy = self._policy
             slurm_conf = slurm_queue.configuration()
             self._cluster_name = slurm_conf.get("ClusterName", "")
             fleet = publishing.fleet_of(policy, self._settings.repository or "", slurm_conf)
+            fleet = fleet.switched_off() if switch.is_off else fleet
             # Empty rules are published only to replace earlier ones.
             if fleet.rules or self._documents.fleet():
                 self._documents.publish(fleet)
+            if fleet != self._fleet:
+                self.interruptions.forget()
             self._fleet = fleet
             # This runs on a thread, so the policy file may have been reloaded meanwhile.
             if policy is self._policy:
@@ -242,8 +263,19 @@ class SlurmWatcher:
             return audit.audit_deletions(self._settings, open_repository(self._settings))
 
         delete_old_reports(self._documents.store, runtime.time())
-        for snapshot in expiry.expire(self._documents, open_audited, runtime.time()):
-            self._log(f"deleted {snapshot}: its Slurm job has ended {KEPT.days} days ago")
+        kept_completed = self._policy.keep_completed_for
+        for snapshot in expiry.expire(self._documents, open_audited, runtime.time(), kept_completed):
+            self._log(f"deleted {snapshot}: it has expired after the end of its Slurm job")
+
+    def ended_jobs(self) -> dict[tuple[str, str], float]:
+        return expiry.ended_jobs(self._documents)
+
+    def saving_jobs(self) -> set[str]:
+        """Return the ids of the steps whose Slurm jobs are being preempted or saved."""
+        saving_records = (
+            entry.record for entry in self._selected if entry.job.preempted or entry.record.save
+        )
+        return {step.id for record in saving_records for step in record.running}
 
     def _check_store(self) -> None:
         def rebuild() -> None:
@@ -256,7 +288,10 @@ class SlurmWatcher:
             self._checked_at = runtime.monotonic()
 
     def _steer(self) -> None:
-        self._steerer.steer(self._settings, self._queued)
+        if self._switch.is_off:
+            self._steerer.release(self._queued)
+        else:
+            self._steerer.steer(self._settings, self._queued)
 
     async def _look(self, on_change: Callable[[], None]) -> None:
         """Poll the queue, and start the saves that are due."""
@@ -266,9 +301,9 @@ class SlurmWatcher:
         if not fleet.rules and runtime.monotonic() - self._looked_at < _IDLE_LOOK_SECONDS:
             return
 
-        running_before = self._running_ids()
+        before = self._running_ids(), self.saving_jobs()
         selected_jobs = await asyncio.to_thread(self._follow_queue, fleet)
-        if running_before != self._running_ids():
+        if before != (self._running_ids(), self.saving_jobs()):
             on_change()
         preempted_jobs = [selected_job.job for selected_job in selected_jobs if selected_job.job.preempted]
         terms = await asyncio.to_thread(self._saves_terms_reader.read, preempted_jobs)
@@ -334,6 +369,8 @@ class SlurmWatcher:
         holding_nodes = {number for number, job in queue.items() if job.holds_nodes}
         with isolate_job_errors("list of Slurm", self._problems.append):
             self._tracker.follow_others([records[number] for number in records.keys() - holding_nodes], queue)
+        with isolate_job_errors("list of Slurm", self._problems.append):
+            self.interruptions.note(job for job in queue.values() if _is_observed(job, fleet))
         for line in set(self._problems) - self._logged:
             self._log(line)
         self._logged = set(self._problems)
@@ -374,5 +411,7 @@ class SlurmWatcher:
             own_steps = list(steps.of_job(job.number, job.nodes))
             with isolate_job_errors(f"{job.name} of Slurm", self._problems.append):
                 record = self._tracker.follow(job, records.get(job.number), own_steps)
+                if rule.mode != "protect" and record.resumable:
+                    record = self._documents.change(record, SlurmJobRecord.give_up_saved_steps)
                 selected.append(SelectedJob(job, rule, record, own_steps))
         return selected

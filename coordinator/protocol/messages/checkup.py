@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson
-from cw_snapshot.coordinator.protocol.messages.topics import Topic
+from cw_snapshot.coordinator.protocol.messages.topics import NoQuestion, Topic
 from cw_snapshot.snapshot.tree_metadata import GpuDeviceJson, PlatformJson
 
 
@@ -100,6 +100,14 @@ class LogsAnswer(TypedDict):
     """The newest records that contain one of the ids."""
 
 
+class NodeMemoryAnswer(TypedDict):
+    """The bytes that snapshots of all the node's processes would hold."""
+
+    host: int
+    gpus: int
+
+
+NODE_MEMORY = Topic[NoQuestion, NodeMemoryAnswer]("node-memory")
 LOGS = Topic[LogsQuestion, LogsAnswer]("logs")
 CHECKUP = Topic[CheckupQuestion, CheckupAnswer]("checkup")
 NODE_KIND = Topic[NodeKindQuestion, NodeKind]("node-kind")

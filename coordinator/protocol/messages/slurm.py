@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NotRequired, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic
 
@@ -113,3 +113,36 @@ class SlurmSaveQuestion(TypedDict):
 
 
 SLURM_SAVE = Topic[SlurmSaveQuestion, NoAnswer]("slurm-save")
+
+
+class NodeTakeQuestion(JobQuestion):
+    """Asks the node of a job's rank 0 to run a take that the leading runner has decided on."""
+
+    action: Literal["start", "wait", "abort"]
+    """`wait` and `abort` are answered when the take has ended, or after a few seconds."""
+    id: str
+    """A random name for this take."""
+    gpu: bool
+    variables: dict[str, str]
+    """The take's settings, as far as they are in `TAKE_VARIABLES`."""
+    timeout_seconds: float
+
+
+class NodeTakeAnswer(TypedDict):
+    state: Literal["running", "ended", "unknown"]
+    """`unknown` after the agent's restart."""
+    code: NotRequired[int]
+    printed: NotRequired[str]
+    stderr_tail: NotRequired[str]
+    timed_out: NotRequired[bool]
+
+
+NODE_TAKE = Topic[NodeTakeQuestion, NodeTakeAnswer]("slurm-take")
+TAKE_VARIABLES = frozenset(
+    f"CW_SNAPSHOT_{name}"
+    for name in (
+        *("REPOSITORY", "MAX_PAUSE", "CARRY_SIZE", "STEP_WAIT", "NCCL_TIMEOUT", "GPU_CUSTOM_STORAGE"),
+        *("COMPRESSION", "UPLOADS", "LIMIT_MEMORY", "LIBRARY_COPIES", "LOG_LEVEL", "LEADER_TERM", "VIA"),
+    )
+)
+"""The runner's settings that apply to such a take. The node has its own paths and keys."""

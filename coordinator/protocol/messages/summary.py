@@ -75,6 +75,8 @@ class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):
     containers.
     """
     record_copy: RecordCopy
+    by_policy: bool
+    """With `record_copy`: whether a policy or a notice has caused the take, and no person."""
     # In a cluster:
     interfaces: dict[str, dict[str, list[str]]]
     """Each node's addresses by interface, without the management interfaces (those named mgmt*)."""

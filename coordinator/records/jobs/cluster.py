@@ -10,7 +10,7 @@ nodes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import timedelta
@@ -181,6 +181,14 @@ class ClusterJobStore:
         if new_record and new_record.stopped:
             self.mark_inactive(new_record)
         return new_record
+
+    def recordable(self, command: Sequence[str]) -> list[str]:
+        """Return a command as its job's record may hold it. A shared store gets no secrets: it is backed up
+        unencrypted, and every node can read it.
+        """
+        from cw_snapshot.coordinator.host.redaction import without_secrets
+
+        return without_secrets(command) if self.shared else list(command)
 
     def save(self, record: ClusterJob) -> None:
         self._change(record.id, lambda _: record)

@@ -234,6 +234,8 @@ class PodRunRecord:
     """By the name of each of its Jobs that has no retries, but a failure policy that admission has added."""
     same_step: bool = False
     """Whether all ranks start with the same-step hook. A rank with it waits for all others at each step."""
+    has_completed: bool = False
+    """Whether its owner has succeeded."""
     version: Literal[1] = 1
 
     @property
@@ -289,6 +291,11 @@ class PodJobTakes:
     """Why a restore would refuse its newest snapshot."""
     gpu_costs: str = ""
     gpu_kinds: tuple[str, ...] | None = None
+    stored_bytes: int | None = None
+    """Of its last take; None before the first."""
+    every: float | None = None
+    is_waiting: bool = False
+    """Whether its next take is due, and waits for its part of the fleet's bandwidth."""
     version: Literal[1] = 1
 
     def save_cost(self) -> SaveCost | None:

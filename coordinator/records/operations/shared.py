@@ -94,10 +94,11 @@ class SharedOperations:
 
     def all(self) -> dict[str, ListedOperation]:
         """Return the summary of each operation, by its id."""
-        documents = (stored.document for stored in self._store.list("operations").values())
-        checked_documents = (
-            self._check_liveness(document) for document in documents if _is_visible(document)
-        )
+        listed = (stored.document for stored in self._store.list("operations").values())
+        documents = [document for document in listed if _is_visible(document)]
+        running = [document["id"] for document in documents if document["standing"] == RUNNING]
+        with self._store.reading_ahead([f"operations/{operation}.lock" for operation in running]):
+            checked_documents = [self._check_liveness(document) for document in documents]
         return {document["id"]: document for document in checked_documents if document}
 
     def find(self, operation: str) -> ListedOperation | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Literal
@@ -52,7 +52,13 @@ class FleetDocument:
     obstacle: str = ""
     """What in Slurm's configuration keeps all jobs from being protected."""
     warnings: list[str] = field(default_factory=list)
+    is_off: bool = False
+    """Whether `cluster protection off` is in force. No rule protects then."""
     version: Literal[1] = 1
+
+    def switched_off(self) -> FleetDocument:
+        rules = [replace(rule, mode="observe") if rule.mode == "protect" else rule for rule in self.rules]
+        return replace(self, rules=rules, is_off=True)
 
 
 def _matches_any(name: str, patterns: Sequence[str]) -> bool:

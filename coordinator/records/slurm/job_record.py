@@ -223,6 +223,8 @@ class SlurmJobRecord:
     """Whether the attempt has ended, and cw-snapshot's job records of its steps say so."""
     ended: float = 0
     """When Slurm has confirmed the job's end."""
+    has_completed: bool = False
+    """Whether it has succeeded then, with all its steps."""
     version: Literal[1] = 1
 
     @property
@@ -329,6 +331,12 @@ class SlurmJobRecord:
         self.has_begun = False
         self.is_doubtful = False
         self.is_over = False
+
+    def give_up_saved_steps(self) -> None:
+        """Note that this attempt runs without protection. A later one must not go back behind its work."""
+        for step in self.resumable:
+            self._give_up(step, OutcomeCause.CHANGED)
+            self.why_anew = "it has run without protection since its snapshot"
 
     def _abandon_all(self, why: str, cause: OutcomeCause) -> None:
         for step in self.unfinished:

@@ -179,8 +179,8 @@ class ClusterStore(ABC):
         """Examine the store. Never raises."""
 
     def reading_ahead(self, keys: Collection[str]) -> AbstractContextManager[None]:
-        """Read many documents with few requests, if the store can. Within the block, this thread's `get` may
-        return them as they were at its start, so the block must decide no write by them.
+        """Read many documents or holds with few requests, if the store can. Within the block, this thread's
+        `get` and `holder` may return them as they were at its start, so it must decide no write by them.
         """
         return nullcontext()
 

@@ -16,8 +16,9 @@ from dataclasses import dataclass
 
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.redaction import HIDDEN, without_secrets
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL, STEP_LABEL, with_allocation_labels
-from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
+from cw_snapshot.coordinator.protocol.messages.summary import job_of, records_of, summary_of
 from cw_snapshot.coordinator.records.commands import digests_of
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import read_records, tree_store
@@ -60,7 +61,7 @@ class NewRun:
     def is_other_runs(self, commit: Commit) -> bool:
         """Return whether a snapshot belongs to another run, so that this command must not resume from it."""
         snapshot_job = job_of(summary_of(commit))
-        snapshot_command = snapshot_job.get("command")
+        snapshot_command = _command_of(commit)
         nodes = {*self.nodes, *(tree.node for tree in commit.nodes)}
         own_digest = digests_of(self.command, nodes).exact
         if not snapshot_command or digests_of(snapshot_command, nodes).exact == own_digest:
@@ -74,4 +75,23 @@ class NewRun:
         # If the last run was this very command, it has replaced the snapshot's run already. Without this
         # rule, it would get that snapshot when it is restarted before it has one of its own.
         was_replaced = digests_of(self.last_command, nodes).exact == own_digest
+        if _has_hidden_words(self.last_command):
+            # If only the secrets differ from the snapshot's, the last run may have been the snapshot's own.
+            last, own, saved = (
+                digests_of(without_secrets(command), nodes).exact
+                for command in (self.last_command, self.command, snapshot_command)
+            )
+            was_replaced = last == own != saved
         return self.last_has_finished or was_replaced
+
+
+def _has_hidden_words(command: Sequence[str]) -> bool:
+    return any(HIDDEN in word for word in command)
+
+
+def _command_of(commit: Commit) -> Sequence[str]:
+    """Return the command of a snapshot's job. If the job's record hides words, its first tree's has them."""
+    summary = summary_of(commit)
+    command = job_of(summary).get("command", [])
+    first_tree = next(iter(records_of(summary)), None)
+    return first_tree["command"] if first_tree and _has_hidden_words(command) else command

@@ -26,6 +26,8 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
     PodCensus,
     PodRunRecord,
 )
+from cw_snapshot.coordinator.records.protection_switch import SWITCHED_OFF, WHY_STARTED_ANEW
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 
 SIGNAL_COMES_WITHIN = 60
 """Seconds from a pod's deletion, through its preStop hook, until the take has begun."""
@@ -131,6 +133,14 @@ def decide_start(record: PodRunRecord, waited: float, now: float) -> PodStartDec
     if anew:
         return decide_start(record.anew(now, anew.why, anew.cause), waited, now)
     return PodStartDecision(PodStart.RESUME, record)
+
+
+def switched_off(record: PodRunRecord, now: float) -> PodRunRecord:
+    """Return the record of a run that is to go on without protection. A running restore ends first."""
+    generation = record.generation
+    if record.reason or generation.state == "starting" or now - generation.restoring_at < _SILENT_RESTORE:
+        return record
+    return replace(record.anew(now, WHY_STARTED_ANEW), reason=UnprotectedReason(SWITCHED_OFF))
 
 
 def with_wrapper(record: PodRunRecord, rank: int, *, withholds_exit: bool) -> PodRunRecord:

@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
     PodRunRecord,
     RunGeneration,
 )
+from cw_snapshot.coordinator.records.protection_switch import SWITCHED_OFF, read_switch
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
@@ -173,6 +174,8 @@ class PodRunControl:
             return False
         if record.generation.eviction or stopped_pod is None:
             return True
+        if read_switch(self.documents.store).is_off:
+            return False
         member = member_of(stopped_pod, read)
         # An elastic job that is scaled down gets no pod again, and its other pods go on.
         if member.run.is_elastic and member.run.size != record.run.size:
@@ -297,6 +300,8 @@ class PodRunControl:
         return bool(census_of(self._selected(pod_path(run.namespace), run), [], now).evicted_at)
 
     def _first_record(self, pod: AskingPod, run: PodRun, pod_object: Any) -> PodRunRecord:
+        if read_switch(self.documents.store).is_off:
+            return PodRunRecord(run, UnprotectedReason(SWITCHED_OFF))
         if pod.must_be_first_process:
             return PodRunRecord(run, UnprotectedReason("init-system"))
         shared_volume = empty_dir_of_sidecar(pod_object)
@@ -316,6 +321,9 @@ class PodRunControl:
         census = self._census(record)
         answer = PodStart.WAIT
         is_anew = False
+        # A first start waits for nothing of ours, and all its ranks must get the same answer.
+        may_wait = record.reason is None and record.generation.state != "starting"
+        is_off = may_wait and read_switch(self.documents.store).is_off
 
         def apply_decision(stored: PodRunRecord | None) -> PodRunRecord | None:
             nonlocal answer, is_anew
@@ -323,6 +331,7 @@ class PodRunControl:
                 return None
             now = runtime.time()
             current = decisions.with_census(stored, census) if census else stored
+            current = decisions.switched_off(current, now) if is_off else current
             decision = decisions.decide_start(current, now - began, now)
             answer = decision.answer
             is_anew = decision.record.job != stored.job

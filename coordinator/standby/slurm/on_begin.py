@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.policy.slurm.attempts import enter_attempt, is_of_a
 from cw_snapshot.coordinator.policy.slurm.rebuilding import may_be_behind, rebuild_record
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW, read_switch
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.slurm.documents import restore_hold
 from cw_snapshot.coordinator.records.slurm.job_record import (
@@ -148,10 +149,8 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     record = _check_container(caller, record)
 
     has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
-    if seconds_left < 0 and not has_restorer:
-        why = "the agent on the node of its first task does not work"
-        cause = OutcomeCause.NOT_RESUMED_IN_TIME
-        record = documents.change(record, lambda stored: stored.start_anew(step, why, cause))
+    if not has_restorer:
+        record = _check_wait(caller, record, seconds_left)
 
     start = record.starts.get(step)
     if start and start.outcome == "resumed":
@@ -166,6 +165,19 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
         _restoring.add(caller.daemon)
         runtime.start_thread(_run_restorer, caller, seconds_left, name="restorer")
     return "restoring" if has_restorer else "wait"
+
+
+def _check_wait(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) -> SlurmJobRecord:
+    """Decide that a step without a restorer starts from the top, if it is not to wait for one any more."""
+    if seconds_left < 0:
+        why = "the agent on the node of its first task does not work"
+        cause = OutcomeCause.NOT_RESUMED_IN_TIME
+    elif read_switch(caller.documents.store).is_off:
+        why = WHY_STARTED_ANEW
+        cause = OutcomeCause.CHANGED
+    else:
+        return record
+    return caller.documents.change(record, lambda stored: stored.start_anew(caller.step.step, why, cause))
 
 
 def _check_dates(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:

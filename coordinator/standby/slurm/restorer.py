@@ -49,6 +49,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW, read_switch
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments, restore_hold
 from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW, RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.store.opening import open_store
@@ -106,13 +107,20 @@ class StepRestorer:
         facts = RestartFacts(resume_wait=seconds)
         while failed := self._try(facts, interruption):
             facts = replace(failed, waited=runtime.monotonic() - began)
-            anew = why_start_anew(facts)
+            anew = why_start_anew(facts) or self._why_switched_off()
             if anew:
                 self._give_up(anew, interruption)
                 return
             runtime.sleep(_BETWEEN_TRIES)
         _log.info("%s: resumed", self._saved.id)
         self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
+
+    def _why_switched_off(self) -> StartAnew | None:
+        # Giving up while trees may run would fail the job.
+        with dropping(CwError):
+            if not self._may_have_trees and read_switch(self._documents.store).is_off:
+                return StartAnew(OutcomeCause.CHANGED, WHY_STARTED_ANEW)
+        return None
 
     def _interruption(self) -> Interruption:
         """Return how the step has lost its nodes, and whether its newest snapshot was still fresh then."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.redaction import without_secrets
 from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.protocol import deadlines
@@ -100,7 +101,7 @@ def _record_job(caller: StandbyClient, tree: JobRecord, nodes: list[str]) -> Non
             caller.job,
             0,
             nodes,
-            tree.command,
+            without_secrets(tree.command),
             now_text(),
             labels=tree.labels,
             owner=tree.owner,

@@ -68,6 +68,7 @@ spec:
             - {name: kernel, mountPath: /sys/kernel, readOnly: true}
             - {name: peers, mountPath: /run/peers, readOnly: true}
             - {name: policy, mountPath: /etc/cw-snapshot, readOnly: true}
+            - {name: repository-key, mountPath: /etc/cw-snapshot-key, readOnly: true}
         - name: policy
           image: localhost/cw-snapshot
           args: [policy, run, "--metrics=0.0.0.0:9465", /etc/cw-snapshot/policy.yaml]
@@ -96,4 +97,6 @@ spec:
         - {name: kernel, hostPath: {path: /sys/kernel, type: Directory}}
         - {name: peers, emptyDir: {medium: Memory}}
         - {name: policy, configMap: {name: policy}}
+        # A policy runner creates it together with a new repository.
+        - {name: repository-key, secret: {secretName: repository-key, optional: true, defaultMode: 256}}
         - {name: authority, secret: {secretName: authority, defaultMode: 256}}  # 0400

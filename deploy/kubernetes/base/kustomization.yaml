@@ -6,7 +6,7 @@ configMapGenerator:
   # CW_SNAPSHOT_* of docs/reference/settings.md. A change replaces the agents' pods.
   - name: settings
     namespace: cw-snapshot
-    literals: [CW_SNAPSHOT_CLUSTER=/run/peers/cluster.json]
+    literals: [CW_SNAPSHOT_CLUSTER=/run/peers/cluster.json, CW_SNAPSHOT_GENERATED_KEY_FILE=/etc/cw-snapshot-key/key]
   # The runners reload it, so it keeps its name.
   - name: policy
     namespace: cw-snapshot

@@ -4,3 +4,5 @@ kind: Namespace
 metadata:
   name: cw-snapshot
   labels: {pod-security.kubernetes.io/enforce: privileged}
+  # It may have the repository's key, which `helm uninstall` must not delete.
+  annotations: {helm.sh/resource-policy: keep}

@@ -23,6 +23,8 @@ metadata: {name: agent, namespace: cw-snapshot}
 rules:
   # The other agents' addresses.
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
+  # The key of a new repository. Without other verbs, no Secret can be read, replaced or deleted.
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

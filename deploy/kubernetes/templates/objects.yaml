@@ -45,11 +45,19 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: settings, namespace: cw-snapshot}
 data: {{ toJson $settings }}
+{{- $default_policy := .Files.Get $policy_file }}
+{{- /* An upgrade keeps its retention. `helm template` can't look anything up, so it counts as an upgrade. */}}
+{{- $installed := lookup "v1" "ConfigMap" "cw-snapshot" "policy" }}
+{{- $is_new := and (lookup "v1" "Namespace" "" "kube-system") (not $installed) }}
+{{- $short_retention := "keep_completed_for: 1h\n" }}
+{{- if or $is_new (hasSuffix $short_retention (dig "data" "policy.yaml" "" $installed)) }}
+  {{- $default_policy = print $default_policy $short_retention }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: policy, namespace: cw-snapshot}
-data: {policy.yaml: {{ .Values.policy | default (.Files.Get $policy_file) | toJson }}}
+data: {policy.yaml: {{ .Values.policy | default $default_policy | toJson }}}
 
 {{- $agent := .Files.Get "base/agent.yaml" | fromYaml }}
 {{- $pod := $agent.spec.template.spec }}

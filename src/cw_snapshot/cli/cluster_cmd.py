@@ -8,6 +8,7 @@ from cw_snapshot.cli.base.groups import LazyGroup
 
 CLUSTER_COMMANDS = {
     "status": "show nodes, spares, jobs at risk, and what is down",
+    "protection": "turn the protection of all unchanged jobs off or on",
     "savings": "add up the failures survived and the GPU-hours saved",
     "init": "create a cluster's certificate authority",
     "issue": "issue or renew the nodes' certificates",

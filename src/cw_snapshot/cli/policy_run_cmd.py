@@ -7,12 +7,13 @@ This file only builds the parts of a `PolicyRunner` and connects them (docs/inte
 - `fabric` keeps the newest verdict of the network probes.
 - `takes` tracks the snapshots of this machine's takes that have become recoverable.
 - A *fleet* is the runner's view of all jobs of one scheduler, Slurm or Kubernetes.
+- `admission` lets takes start within the budgets, and `budgets` keeps and reports those for the whole fleet.
 - `server` is the process that serves the status page and the metrics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -30,10 +31,13 @@ if TYPE_CHECKING:
     from prometheus_client import Metric
 
     from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics
+    from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
+    from cw_snapshot.coordinator.policy.budgets.keeper import BudgetKeeper
     from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
     from cw_snapshot.coordinator.policy.fleet.view import FleetView
     from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
     from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
+    from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 
 
 @command(
@@ -86,11 +90,14 @@ def run_command(
         read_verdict,
     )
     from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
+    from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
+    from cw_snapshot.coordinator.policy.budgets.keeper import BudgetKeeper
     from cw_snapshot.coordinator.policy.config.model import PolicyDocument
     from cw_snapshot.coordinator.policy.config.parser import read_policy
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.election import Election
     from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
+    from cw_snapshot.coordinator.policy.fleet.switch import SwitchFilter
     from cw_snapshot.coordinator.policy.healing.healer import Healer
     from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
     from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext
@@ -104,22 +111,30 @@ def run_command(
     from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
     from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
+    from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
     from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_shared_store
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.prepare_state_dir()
     settings = context.settings
-    _try_repository(settings_of(read_policy(file, obeyed=True), settings))
+    api = kubernetes_api(settings)
+    _try_repository(settings_of(read_policy(file, obeyed=True), settings), api)
     fabric = FabricMonitor(partial(read_verdict, settings), note)
     healing = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note, fabric=fabric)
     election = Election(settings, note)
     takes = RecoverableTakes(settings.state_dir)
     healer = Healer(settings, healing, election)
     slurm_fleet = SlurmFleet(election, _log_event)
-    api = kubernetes_api(settings)
-    kubernetes_fleet = KubernetesFleet(api, settings, lambda: election.leads, _log_event) if api else None
+    admission = TakeAdmission()
+    kubernetes_fleet = (
+        KubernetesFleet(api, settings, lambda: election.leads, _log_event, admission) if api else None
+    )
+    fleets: list[SlurmFleet | KubernetesFleet] = [slurm_fleet, *filter(None, [kubernetes_fleet])]
+    budgets = BudgetKeeper(admission, fleets, lambda: election.leads, _log_event)
     store = open_shared_store(settings)
-    fleet_view = partial(_fleet_view, slurm_fleet, kubernetes_fleet)
+    unless_switched_off = SwitchFilter(PodRunDocuments.of(settings).store if store else None)
+    healer.among = unless_switched_off
+    fleet_view = partial(_fleet_view, fleets, admission)
     outcomes = OutcomeCounter(store, lambda: election.leads, _log_event, fleet_view) if store else None
 
     wants_metrics = metrics or metrics_file
@@ -133,7 +148,7 @@ def run_command(
         expiries,
         election,
         fabric,
-        _with_fleet_metrics(node_metrics, slurm_fleet, kubernetes_fleet, outcomes),
+        _with_fleet_metrics(node_metrics, fleet_view, outcomes, budgets),
     )
     # The server is started at the end, under the runner's lock. `apply_policy` is first called after that.
     server: PageServer | None = None
@@ -147,30 +162,35 @@ def run_command(
         slurm_fleet.set_policy(document, policy_settings, executor)
         if kubernetes_fleet:
             kubernetes_fleet.settings = policy_settings
+            kubernetes_fleet.policy = document
+        budgets.set_policy(document, policy_settings)
         healer.set_policy(document, executor)
         election.set_policy(document, policy_settings.repository)
         return executor
 
+    find_jobs = partial(
+        running_jobs,
+        settings,
+        ends=slurm_fleet,
+        pods=PodTracker(),
+        takes=takes,
+        over=healing.over,
+        seen_running=healer.sees_running,
+        seen_findings=healer.seen_findings,
+        leads=lambda: election.leads,
+    )
     deps = RunnerDeps(
-        find_jobs=partial(
-            running_jobs,
-            settings,
-            ends=slurm_fleet,
-            pods=PodTracker(),
-            takes=takes,
-            over=healing.over,
-            seen_running=healer.sees_running,
-            seen_findings=healer.seen_findings,
-            leads=lambda: election.leads,
-        ),
+        find_jobs=lambda now, log: unless_switched_off(find_jobs(now, log)),
         executor=apply_policy,
         state_store=StateStore(settings.state_dir, boot_id()),
         log=_log_event,
         metrics=policy_metrics.update,
         healer=healer,
         election=election,
-        fleets=[slurm_fleet, kubernetes_fleet] if kubernetes_fleet else [slurm_fleet],
+        fleets=fleets,
         outcomes=outcomes,
+        admission=admission,
+        budgets=budgets,
         background_cpu=fabric.cpu_seconds,
     )
 
@@ -210,18 +230,19 @@ def _node_metrics(settings: Settings, leads: Callable[[], bool], fleet: SlurmFle
 
 
 def _fleet_view(
-    slurm: SlurmFleet, kubernetes: KubernetesFleet | None, silent: Set[str] = frozenset()
+    fleets: Sequence[SlurmFleet | KubernetesFleet], admission: TakeAdmission, silent: Set[str] = frozenset()
 ) -> FleetView | None:
     from cw_snapshot.coordinator.policy.fleet.view import combined
 
-    return combined(slurm.view(silent), kubernetes.view() if kubernetes else None)
+    view = combined(*(fleet.view(silent) for fleet in fleets))
+    return view and view.with_refusals(admission.refused_owners)
 
 
 def _with_fleet_metrics(
     nodes: NodeMetrics | None,
-    slurm: SlurmFleet,
-    kubernetes: KubernetesFleet | None,
+    fleet_view: Callable[[Set[str]], FleetView | None],
     outcomes: OutcomeCounter | None,
+    budgets: BudgetKeeper,
 ) -> Callable[[], list[Metric]]:
     """Return a function that gives the metrics of the nodes, and then those of both fleets together."""
     from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
@@ -229,19 +250,22 @@ def _with_fleet_metrics(
     def collect() -> list[Metric]:
         node_families = nodes.families() if nodes else []
         silent = nodes.silent if nodes else set()
-        fleet = _fleet_view(slurm, kubernetes, silent)
-        return [*node_families, *fleet_families(fleet), *(outcomes.families() if outcomes else [])]
+        counted = outcomes.families() if outcomes else []
+        return [*node_families, *fleet_families(fleet_view(silent)), *counted, *budgets.families()]
 
     return collect
 
 
-def _try_repository(settings: Settings) -> None:
+def _try_repository(settings: Settings, api: KubernetesApi | None) -> None:
     """Open the repository, to report its problems now rather than at the first take. An unreachable store is
     only a warning, since it may be back by then.
     """
     from cw_snapshot.coordinator.config.open_repository import open_repository
+    from cw_snapshot.coordinator.policy.kubernetes.new_repository import create_if_missing
 
     try:
+        if api:
+            create_if_missing(settings, api, note)
         open_repository(settings)
     except CwError as error:
         if error.exit_code is not ExitCode.UNREACHABLE:

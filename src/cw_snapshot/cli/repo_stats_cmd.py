@@ -11,6 +11,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.catalog.kinds import EntryKind
+from cw_snapshot.storage.catalog.owners import owner_text
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.maintenance.stats import RepositoryStats, SpaceUsage
@@ -55,6 +56,12 @@ def _print(stats: RepositoryStats, *, large: bool) -> None:
     else:
         rows = [(job, *_cells(usage)) for job, usage in stats.jobs.items()]
         print_table(("JOB", "SNAPSHOTS", "MEMORY", "UNIQUE", "STORED"), rows)
+    if len(stats.owners) > 1:
+        click.echo()
+        print_table(
+            ("OWNER", "STORED"),
+            [(owner_text(owner), size_text(size)) for owner, size in stats.owners.items()],
+        )
 
 
 def _cells(usage: SpaceUsage) -> tuple[str, ...]:
@@ -69,7 +76,8 @@ def stats_command(context: CommandContext) -> int:
 
     Each percentage refers to what remains after the previous line. Data that several jobs share counts in
     each job's row. `repo prune` frees garbage; the data of running takes also counts as garbage. A keyframe
-    or patch that several versions of weights share counts once.
+    or patch that several versions of weights share counts once. If the snapshots have several owners, a last
+    table sums them up by owner.
 
     \b
     cw-snapshot repo stats --repo /mnt/snapshots
@@ -86,6 +94,7 @@ def stats_command(context: CommandContext) -> int:
         "jobs": [
             {"job": job, "kind": stats.kinds[job].value, **asdict(usage)} for job, usage in stats.jobs.items()
         ],
+        "owners": [{"owner": owner, "stored_bytes": size} for owner, size in stats.owners.items()],
         "problems": [problem.message for problem in stats.problems],
     }
     context.answer("repo-stats", document, lambda: _print(stats, large=repository.config.large))

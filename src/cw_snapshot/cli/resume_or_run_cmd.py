@@ -34,6 +34,7 @@ from cw_snapshot.cli.base.notice_options import notice_of, notice_options
 from cw_snapshot.cli.base.start_options import print_start_findings, print_start_notes, start_options
 from cw_snapshot.cli.logs_cmd import follow_output
 from cw_snapshot.cli.restore_cmd import FilesOption
+from cw_snapshot.coordinator.host.redaction import without_secrets
 from cw_snapshot.coordinator.host.signals import (
     INTERRUPTING,
     causing_signal,
@@ -173,7 +174,7 @@ def resume_or_run_command(
 
     description = handle.describe()
     print_start_findings(request.job, description["start_findings"])
-    if resumption.snapshot and description["command"] != list(request.command):
+    if resumption.snapshot and without_secrets(description["command"]) != without_secrets(request.command):
         old_command = shlex.join(description["command"])
         note(
             f"note: the restored job still runs `{old_command}`; a changed command applies only when the "

@@ -9,12 +9,14 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.storage.errors import SnapshotPinnedError
+from cw_snapshot.storage.errors import SnapshotNotFoundError, SnapshotPinnedError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.repository import Repository
     from cw_snapshot.storage.format.commit import SnapshotRef
+
+_COMMITS_AT_ONCE = 256
 
 
 @command(
@@ -27,10 +29,21 @@ if TYPE_CHECKING:
 )
 @settings_options("repository", "cluster")
 @click.option("--force", is_flag=True, help="Also delete pinned snapshots.")
+@click.option(
+    "--owner",
+    metavar="OWNER",
+    help="Delete all snapshots of a user (NAME or uid:NUMBER), or of kubernetes:NAMESPACE.",
+)
+@click.option("--dry-run", is_flag=True, help="Only list what would be deleted.")
 @click.option("--job", "jobs", multiple=True, hidden=True)  # the former spelling of `rm-job`
 @click.argument("snapshots", nargs=-1, metavar="SNAP...")
 def rm_command(
-    context: CommandContext, force: bool, jobs: tuple[str, ...], snapshots: tuple[str, ...]
+    context: CommandContext,
+    force: bool,
+    owner: str | None,
+    dry_run: bool,
+    jobs: tuple[str, ...],
+    snapshots: tuple[str, ...],
 ) -> None:
     """Delete snapshots. SNAP is an id, a unique prefix of one, a name, latest:JOB, or NAME:LABEL.
 
@@ -39,11 +52,9 @@ def rm_command(
 
     \b
     cw-snapshot rm 20261130T160742Z-1a2b3c4d
+    cw-snapshot rm --owner uid:1234 --dry-run
     """
-    deletes_snapshots = snapshots and not jobs
-    removes_jobs = jobs and not snapshots and not force
-    if not (deletes_snapshots or removes_jobs):
-        raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
+    _check_choice(snapshots, owner, jobs, has_options=force or dry_run)
     if jobs:
         from cw_snapshot.cli.rm_job_cmd import remove_jobs
 
@@ -55,11 +66,16 @@ def rm_command(
     repository = context.repository()
     deleted: list[str] = []
     caches = CachedSnapshots(context.settings)
-    refs = _resolve(context, repository, caches, snapshots)
+    refs = _resolve(context, repository, caches, snapshots) if owner is None else _of_owner(repository, owner)
     pinned = list_pins(repository)
     pinned_names = [f"{ref.job}/{ref.snapshot}" for ref in refs if ref in pinned]
     if pinned_names and not force:
         raise SnapshotPinnedError(count=len(pinned_names), evidence=pinned_names)
+    if dry_run:
+        names = [f"{ref.job}/{ref.snapshot}" for ref in refs]
+        lines = "\n".join(f"would delete {name}" for name in names)
+        context.emit("rm", {"deleted": [], "would_delete": names}, lambda: click.echo(lines))
+        return
 
     for ref in refs:
         try:
@@ -78,6 +94,37 @@ def rm_command(
     context.emit(
         "rm", {"deleted": deleted}, lambda: click.echo("\n".join(f"deleted {name}" for name in deleted))
     )
+
+
+def _check_choice(
+    snapshots: tuple[str, ...], owner: str | None, jobs: tuple[str, ...], *, has_options: bool
+) -> None:
+    if owner is not None and (snapshots or jobs):
+        raise UsageError(what="give either --owner or the snapshots to delete")
+    deletes_snapshots = (snapshots or owner is not None) and not jobs
+    removes_jobs = jobs and not snapshots and not has_options
+    if not (deletes_snapshots or removes_jobs):
+        raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
+
+
+def _of_owner(repository: Repository, name: str) -> list[SnapshotRef]:
+    """Return an owner's snapshots. Checkpoints and weights record no owner, and are not among them."""
+    from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+    from cw_snapshot.storage.catalog.owners import of_account, owner_of_commit
+
+    # A departed user may have no account any more, and is then named by the uid.
+    owner = name if name.startswith(("uid:", "kubernetes:")) else of_account(name)
+    if owner is None:
+        raise UsageError(what=f"there is no user {name!r}; `cw-snapshot repo stats --json` lists the owners")
+    all_refs = repository.list_snapshots()
+    refs = []
+    for first in range(0, len(all_refs), _COMMITS_AT_ONCE):
+        commits, _ = repository.read_commits(all_refs[first : first + _COMMITS_AT_ONCE])
+        snapshots = (commit for commit in commits if kind_of(commit) is EntryKind.SNAPSHOT)
+        refs += [commit.ref for commit in snapshots if owner_of_commit(commit) == owner]
+    if not refs:
+        raise SnapshotNotFoundError(token=f"of {owner}")
+    return refs
 
 
 def _is_job(context: CommandContext, name: str) -> bool:

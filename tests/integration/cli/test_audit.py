@@ -109,6 +109,7 @@ RECORDED = {
     "gpu-back": "gpu-back",
     "drill": "drill",
     "cluster drain": "drain",
+    "cluster protection": "protection",
     "cluster resume": "resume",
     "cluster publish": "publish",
     "network disable": "nic-disable",

@@ -80,7 +80,7 @@ class Witnesses:
         question = json.loads(request.json)
         if request.topic == topics.LEASE:
             return wire.Reply(json=json.dumps(self.witnesses[node].answer(question)))
-        if node in self.older:
+        if node in self.older or request.topic == "running-trees":
             raise UnknownTopicError(topic=request.topic)
         return wire.Reply(json=json.dumps({"jobs": self.witnesses[node].renewals(question["jobs"])}))
 

@@ -24,7 +24,7 @@ from tests.support.kubernetes.deployment import (
 )
 
 RESUME_WAIT = 40
-_POLICY = f"""\
+POLICY = f"""\
 version: 1
 defaults: {{max_pause: 5m, retention: {{keep_last: 2}}}}
 policies:
@@ -68,7 +68,7 @@ class ChartSite:
         volumes, mounts = host_folders([str(self.repository.parent)], "shared")
         values = {
             "image": images.AGENT,
-            "policy": _POLICY,
+            "policy": POLICY,
             "healing": True,
             "settings": {"CW_SNAPSHOT_REPOSITORY": str(self.repository), "CW_SNAPSHOT_MAX_PAUSE": "60s"},
             "nodeSelector": {"agent": "on"},

@@ -53,11 +53,6 @@ policies:
     {more}
 """
 _SHM = Path("/dev/shm")
-_ENCRYPT = """
-(umask 077; head -c 32 /dev/urandom >repository.key)
-echo key_file: $PWD/repository.key >>config.yaml
-cw-snapshot repo init --large --encrypt
-"""
 COUNT = """
 import itertools, os, sys, time
 name, run = sys.argv[1] + os.environ.get("SLURM_PROCID", ""), os.urandom(3).hex()
@@ -145,14 +140,13 @@ class SlurmSite:
             cw-snapshot cluster write --etcd {ADMIN}
             cd /etc/cw-snapshot
             printf 'cluster: %s\\nrepository: %s\\n' $PWD/cluster.json {folder}/repo >config.yaml
-            {_ENCRYPT if is_encrypted else ""}
-            {PROJECT}/deploy/start-cluster
+            {PROJECT}/deploy/start-cluster {"" if is_encrypted else "--no-encryption"}
         """)
         self._plugin_line = self.type(
             f"CW_SNAPSHOT_NATIVE_DIR={folder}/native cw-snapshot cluster plugin {folder}/cws.so"
         )
         self.plug(True)
-        self._wait_for_rules("main * * 90\n")
+        self.wait_for_rules("main * * 90\n")
         self.new_home()
 
     def _separate_temporary_folders(self, node: str) -> None:
@@ -194,8 +188,10 @@ class SlurmSite:
     def plug(self, on: bool) -> None:
         (self.slurm.folder / "plugstack.conf").write_text(self._plugin_line * on)
 
-    def write_policy(self, start_after="1h", mode="protect", wait=90, gpu=False, more="") -> None:
+    def write_policy(self, start_after="1h", mode="protect", wait=90, gpu=False, more="", top="") -> None:
+        """:param more, top: further lines of the policy, and of the file."""
         text = POLICY.format(start_after=start_after, mode=mode, wait=wait, gpu=str(gpu).lower(), more=more)
+        text += top
         text += f"\nstore: {{url: '{self.repository}'}}\n" if self.repository else ""
         path = self.site.path(ADMIN, "/etc/cw-snapshot/policy.yaml")
         if not path.exists():
@@ -204,9 +200,9 @@ class SlurmSite:
             reads = self.runner_log.count("read /etc")
             path.write_text(text)
             eventually("the runner has read it", lambda: self.runner_log.count("read /etc") > reads)
-            self._wait_for_rules(f"main * * {wait if mode == 'protect' else '-'}" + (" " if gpu else "\n"))
+            self.wait_for_rules(f"main * * {wait if mode == 'protect' else '-'}" + (" " if gpu else "\n"))
 
-    def _wait_for_rules(self, beginning: str) -> None:
+    def wait_for_rules(self, beginning: str) -> None:
         for node in self.nodes:
             path = self.site.path(node, "/var/lib/cw-snapshot/slurm-rules")
             self.wait(

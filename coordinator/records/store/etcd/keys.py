@@ -11,8 +11,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from zlib import crc32
 
+from google.protobuf.empty_pb2 import Empty
+
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
-from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient
+from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient, refused_with
+from cw_snapshot.coordinator.records.store.interface import (
+    ClusterStoreFullError,
+    ClusterStoreUnreachableError,
+)
 
 PAGE = 1024
 """The most keys that one request lists."""
@@ -22,8 +28,10 @@ _PAGE_BYTES = 4 << 20
 """The intended size of an answer. A much larger one arrives so late that the client asks again, which delays
 it further.
 """
-_MOST_STEPS = 128
-"""How many steps a transaction may have, by etcd's default for `--max-txn-ops`."""
+MOST_STEPS = 1024
+"""How many steps a transaction may have in an etcd that we have set up (`--max-txn-ops`)."""
+_DEFAULT_STEPS = 128
+"""etcd's own default for that option."""
 _MARKERS = 64
 """The number of deletion markers. With one, every deletion would make a concurrent creation start again."""
 _AFTER_SLASH = b"0"
@@ -57,6 +65,7 @@ class EtcdKeys:
         self._prefix = f"{client.config.prefix}/".encode()
         self._revision = 0
         """etcd's revision in its last answer to us."""
+        self._most_steps = MOST_STEPS
 
     def name(self, key: str) -> bytes:
         """Return a key as etcd has it."""
@@ -70,9 +79,17 @@ class EtcdKeys:
     async def read_many(self, keys: Sequence[str]) -> dict[str, api.Entry | None]:
         """Read keys that no range could name without also listing others, such as those of ended jobs."""
         entries: dict[str, api.Entry | None] = {}
-        for first in range(0, len(keys), _MOST_STEPS):
-            batch = keys[first : first + _MOST_STEPS]
-            result, _ = await self._transact([], [self._read_step(key) for key in batch], [])
+        first = 0
+        while batch := keys[first : first + self._most_steps]:
+            try:
+                result, _ = await self._transact([], [self._read_step(key) for key in batch], [])
+            except ClusterStoreUnreachableError as error:
+                # Only a refusal tells a client of this limit.
+                if len(batch) <= _DEFAULT_STEPS or not refused_with(error, "too many operations"):
+                    raise
+                self._most_steps = _DEFAULT_STEPS
+                continue
+            first += len(batch)
             for key, step in zip(batch, result.results, strict=True):
                 entries[key] = next(iter(step.read.entries), None)
         return entries
@@ -132,13 +149,28 @@ class EtcdKeys:
     async def delete(self, key: str, revision: int) -> bool:
         """Delete a key if its last write has this revision; return whether it had."""
         steps = [api.Step(delete=api.Delete(key=self.name(key))), self._marker_step(key)]
-        result, repeated = await self._transact(
-            [self._modified_at(key, revision)], steps, [self._read_step(key)]
-        )
+        try:
+            result, repeated = await self._transact(
+                [self._modified_at(key, revision)], steps, [self._read_step(key)]
+            )
+        except ClusterStoreFullError:
+            return await self._delete_while_full(key, revision)
         if result.succeeded:
             return True
         # If the key is gone, an earlier attempt of ours, whose answer was lost, may have deleted it.
         return repeated and not result.results[0].read.entries
+
+    async def _delete_while_full(self, key: str, revision: int) -> bool:
+        """Delete a key without a transaction and a marker, which a full etcd refuses. Otherwise a store that
+        ended jobs have filled could never be emptied.
+
+        Neither is needed now: until an operator disarms etcd's alarm, nobody can write the key.
+        """
+        entry = await self.read(key)
+        if entry is None or entry.modified != revision:
+            return False
+        await self._client.call("KV/DeleteRange", api.Delete(key=self.name(key)), Empty)
+        return True
 
     async def withdraw(self, key: str, value: bytes) -> None:
         """Delete a key if it has this value. A creation of it that is still under way fails too."""

@@ -47,17 +47,17 @@ class EtcdStore(ClusterStore):
         self.name = self._client.name
 
     def get(self, key: str) -> StoredDocument | None:
-        known = self._read_ahead.get({})
-        if key in known:
-            entry = known[key]
-        else:
-            entry = self._client.run(self._keys.read(check_key(key, document=True)))
+        entry = self._read(check_key(key, document=True))
         return None if entry is None else _document(entry)
+
+    def _read(self, key: str) -> api.Entry | None:
+        known = self._read_ahead.get({})
+        return known[key] if key in known else self._client.run(self._keys.read(key))
 
     @contextmanager
     def reading_ahead(self, keys: Collection[str]) -> Iterator[None]:
         known = self._read_ahead.get({})
-        missing = [check_key(key, document=True) for key in keys if key not in known]
+        missing = [key for key in keys if key not in known]
         entries = {}
         # A full etcd refuses every transaction before version 3.5, and an etcd may allow fewer steps. Single
         # reads still work then, and they report an outage.
@@ -102,7 +102,7 @@ class EtcdStore(ClusterStore):
                 self._client.run(self._holds.release(hold))
 
     def holder(self, key: str) -> str | None:
-        entry = self._client.run(self._keys.read(check_key(key, document=False)))
+        entry = self._read(check_key(key, document=False))
         return None if entry is None else holder_of(entry)
 
     def health(self) -> StoreHealth:

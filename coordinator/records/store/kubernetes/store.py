@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 
 from cw_snapshot.coordinator.config.cluster_file import KubernetesConfig
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, NotInPodError
 from cw_snapshot.coordinator.records.store.interface import (
+    DOCUMENT_SUFFIXES,
     ClusterStore,
     ClusterStoreUnreachableError,
     Document,
@@ -32,6 +36,8 @@ from cw_snapshot.coordinator.records.store.kubernetes.objects import (
 _FOLDER = "cw-snapshot/folder"
 """The label by which a folder is listed. Its value is the digest of the folder's prefix."""
 _DATA = "document.json"
+_MOST_SINGLE_READS = 32
+"""Beyond this many documents, listing their folder is cheaper, although that has those of ended jobs too."""
 
 
 class NoKubernetesServerError(ClusterStoreUnreachableError):
@@ -56,6 +62,7 @@ class KubernetesStore(ClusterStore):
         self._documents = NamespacedObjects(api, namespace, "ConfigMap")
         self._leases = NamespacedObjects(api, namespace, "Lease")
         self._holds = KubernetesHolds(self._leases)
+        self._read_ahead: ContextVar[Mapping[str, KubernetesObject | None]] = ContextVar("read_ahead")
         self.name = self._documents.store
 
     @classmethod
@@ -74,8 +81,26 @@ class KubernetesStore(ClusterStore):
             raise NoKubernetesServerError(store="Kubernetes", why="no server is known") from error
 
     def get(self, key: str) -> StoredDocument | None:
-        config_map = self._documents.get(object_name(check_key(key, document=True)))
+        known = self._read_ahead.get({})
+        check_key(key, document=True)
+        config_map = known[key] if key in known else self._documents.get(object_name(key))
         return self._decoded(config_map) if config_map else None
+
+    @contextmanager
+    def reading_ahead(self, keys: Collection[str]) -> Iterator[None]:
+        known = dict(self._read_ahead.get({}))
+        missing = [key for key in keys if key not in known and key.endswith(DOCUMENT_SUFFIXES)]
+        if len(missing) > _MOST_SINGLE_READS:
+            with dropping(ClusterStoreUnreachableError):  # the single reads report that
+                listed: dict[str, KubernetesObject] = {}
+                for folder in {key.rpartition("/")[0] for key in missing}:
+                    listed |= self._config_maps(folder)
+                known |= {key: listed.get(key) for key in missing}
+        token = self._read_ahead.set(known)
+        try:
+            yield
+        finally:
+            self._read_ahead.reset(token)
 
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
         check_key(key, document=True)
@@ -92,14 +117,17 @@ class KubernetesStore(ClusterStore):
         return None
 
     def list(self, folder: str) -> dict[str, StoredDocument]:
+        config_maps = self._config_maps(folder)
+        return readable_documents(sorted(config_maps), lambda key: self._decoded(config_maps[key]))
+
+    def _config_maps(self, folder: str) -> dict[str, KubernetesObject]:
         labelled_maps = self._documents.select(_FOLDER, digest(folder_prefix(folder)))
         # A copy that somebody has made under another name is not the key's document.
-        config_maps = {
+        return {
             config_map.key: config_map
             for config_map in labelled_maps
             if config_map.name == object_name(config_map.key)
         }
-        return readable_documents(sorted(config_maps), lambda key: self._decoded(config_maps[key]))
 
     def hold(self, key: str, who: str = "") -> AbstractContextManager[Hold]:
         return self._holds.hold(check_key(key, document=False), who or this_process())

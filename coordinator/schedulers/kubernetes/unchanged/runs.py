@@ -87,6 +87,12 @@ def is_over(run: PodRun, read: ReadOwner) -> bool:
     return bool(owner["metadata"].get("deletionTimestamp") or true_conditions(owner) & _END_CONDITIONS)
 
 
+def has_succeeded(run: PodRun, read: ReadOwner) -> bool:
+    owner = read(run.owner_path)
+    is_same_owner = owner is not None and owner["metadata"]["uid"] == run.owner_uid
+    return is_same_owner and bool(true_conditions(owner) & {"Complete", "Completed", "Succeeded"})
+
+
 def has_known_ranks(job: Any) -> bool:
     """Return whether a Job's pods do its work themselves, and each of them has a fixed rank."""
     if controller_of(job).get("kind") in _LAUNCHER_KINDS:

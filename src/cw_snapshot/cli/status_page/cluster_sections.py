@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 
 from cw_snapshot._text import count_text, first_names
 from cw_snapshot.cli.base.tables import truncate
+from cw_snapshot.cli.status_page.budget_texts import budget_lines, budget_warnings, observing_lines
 from cw_snapshot.cli.status_page.markup import Html, tag
 from cw_snapshot.cli.status_page.savings_text import method_lines, saved_text
 from cw_snapshot.cli.status_page.texts import (
@@ -107,7 +108,7 @@ def cluster(overview: StatusOverview) -> Iterator[Html]:
         return
     troubled = [node for node in overview.nodes if not node.answers or node.drained]
     troubled.sort(key=lambda node: not node.is_gone)  # nodes that are gone come first
-    warnings = list(overview.warnings)
+    warnings = [*budget_warnings(overview.report), *overview.warnings]
     if overview.store:
         warnings += [*overview.store.failures, *overview.store.warnings]
     rows = [
@@ -174,6 +175,14 @@ def fleet(view: FleetView | None, setbacks: Sequence[CountedOutcome]) -> Iterato
         tag("div.card.lines", tag("div.facts", *figures), *first_few(rows)),
         id="fleet",
     )
+
+
+def budgets(overview: StatusOverview) -> Iterator[Html]:
+    """Yield the section about what the jobs need, or would need if they were protected."""
+    lines = [*observing_lines(overview.fleet, overview.report), *budget_lines(overview.report)]
+    if lines:
+        rows = [tag("p", truncate(line, LONGEST)) for line in lines]
+        yield tag("section", tag("h2", "Bandwidth and storage"), tag("div.card.lines", *rows), id="budgets")
 
 
 def _nodes_figure(nodes: Sequence[NodeOverview]) -> Html:

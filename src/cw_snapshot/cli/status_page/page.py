@@ -30,6 +30,8 @@ _WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
 """The spans that the timelines may cover, in seconds."""
 _PROBLEMS = 3
 """How many problems the status page lists directly; the reader must click to see the rest."""
+_MOST_JOBS = 500
+"""How many jobs of each group the page has, the most urgent first."""
 
 
 def render(overview: StatusOverview) -> bytes:
@@ -63,6 +65,7 @@ def render(overview: StatusOverview) -> bytes:
         "main",
         *cluster_sections.outages(overview),
         *cluster_sections.fleet(overview.fleet, overview.setbacks),
+        *cluster_sections.budgets(overview),
         *cluster_sections.cluster(overview),
         *([] if clear else network),
         *_problems(overview),
@@ -209,9 +212,13 @@ def _jobs(overview: StatusOverview) -> Iterator[Html]:
         "div.heads", *(tag("small", title) for title in ("Job", "Would lose", "Newest good snapshot")), axis
     )
     for level, title in TITLES.items():
-        rows = [_job(risk, overview.at, window) for risk in overview.jobs if risk.level is level]
+        risks = [risk for risk in overview.jobs if risk.level is level]
+        rows = [_job(risk, overview.at, window) for risk in risks[:_MOST_JOBS]]
+        if len(risks) > _MOST_JOBS:
+            rest = f"and {len(risks) - _MOST_JOBS:,} more; `cw-snapshot cluster status --json` lists all"
+            rows.append(tag("p.dim", rest))
         if rows:
-            heading = tag("h2", f"{title} ", tag("span.dim", str(len(rows))))
+            heading = tag("h2", f"{title} ", tag("span.dim", str(len(risks))))
             yield tag(f"section.group.{level.name.lower()}", heading, tag("div.card", heads, *rows))
         # The running operations go right below the jobs at risk, which are the first group.
         if level is RiskLevel.RISK:

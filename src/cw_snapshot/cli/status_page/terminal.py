@@ -13,8 +13,9 @@ from typing import TypedDict
 
 import click
 
-from cw_snapshot._text import first_names
+from cw_snapshot._text import first_lines, first_names
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
+from cw_snapshot.cli.status_page.budget_texts import budget_lines, budget_warnings, observing_lines
 from cw_snapshot.cli.status_page.headline import headline_of
 from cw_snapshot.cli.status_page.texts import LONGEST, fleet_jobs_text, setback_text, span_text, utc_text
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview, OutageReport
@@ -25,6 +26,8 @@ from cw_snapshot.coordinator.policy.fleet.view import FleetView, FleetViewJson
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 
 _NAMED_JOBS = 5
+_MOST_ROWS = 20
+"""Of each table and list. The most urgent come first, and `--json` has all."""
 
 
 class _JobRiskJson(TypedDict):
@@ -44,6 +47,7 @@ class ClusterStatusJson(TypedDict):
     free_spares: list[str] | None
     jobs: list[_JobRiskJson]
     fleet: FleetViewJson | None
+    budgets: dict[str, object] | None
     setbacks: list[dict[str, object]]
     down: list[dict[str, object]]
     warnings: list[str]
@@ -71,6 +75,7 @@ def to_json(overview: StatusOverview) -> ClusterStatusJson:
             for risk in _current_jobs(overview)
         ],
         "fleet": overview.fleet.to_json() if overview.fleet else None,
+        "budgets": asdict(overview.report) if overview.report.at else None,
         "setbacks": [
             {name: getattr(setback, name) for name in ("job", "outcome", "cause", "at", "evidence")}
             for setback in overview.setbacks
@@ -85,27 +90,42 @@ def print_overview(overview: StatusOverview) -> None:
     """Print the verdict first, then the outages, the nodes, the jobs, and what could not be read."""
     _, headline = headline_of(overview)
     click.echo(f"{headline}  ({utc_text(overview.at)} UTC)")
-    for outage in overview.outages:
+    for outage in overview.outages[:_MOST_ROWS]:
         _print_lines(["", *_outage_lines(outage, overview.at)])
+    _print_rest(len(overview.outages), "jobs are down")
     if overview.fleet:
         _print_lines(list(_fleet_lines(overview.fleet, headline)))
+    totals = [*observing_lines(overview.fleet, overview.report), *budget_lines(overview.report)]
+    if totals:
+        _print_lines(["", *totals])
     if overview.setbacks:
         lines = [f"  {setback.job}: {setback_text(setback)}" for setback in overview.setbacks[:_NAMED_JOBS]]
         _print_lines(["", "The newest setbacks of the last 24 h; `cluster savings` counts all:", *lines])
     if overview.nodes:
         click.echo()
-        print_table(("NODES", "STATE", "USE"), _node_rows(overview.nodes))
+        rows = _node_rows(overview.nodes, names_jobs=True)
+        if len(rows) > _MOST_ROWS:
+            rows = _node_rows(overview.nodes, names_jobs=False)
+        print_table(("NODES", "STATE", "USE"), rows[:_MOST_ROWS])
+        _print_rest(len(rows), "groups of nodes")
         answering = sum(node.answers for node in overview.nodes)
         spares = compress(_free_spares(overview)) or "none"
         _print_lines([f"{answering:,} of {len(overview.nodes):,} nodes answer; free spares: {spares}"])
     jobs = _current_jobs(overview)
     if jobs:
         click.echo()
-        print_table(("JOB", "STATE", "NODES", "WORK AT RISK", "NOTES"), [_job_row(risk) for risk in jobs])
-    remarks = [f"warning: {text}" for text in _warnings(overview)]
-    remarks += [f"not checked: {text}" for text in overview.unread]
+        worst_jobs = [_job_row(risk) for risk in jobs[:_MOST_ROWS]]
+        print_table(("JOB", "STATE", "NODES", "WORK AT RISK", "NOTES"), worst_jobs)
+        _print_rest(len(jobs), "jobs, which are less urgent")
+    remarks = first_lines([f"warning: {text}" for text in _warnings(overview)], _MOST_ROWS)
+    remarks += first_lines([f"not checked: {text}" for text in overview.unread], _MOST_ROWS)
     if remarks:
         _print_lines(["", *remarks])
+
+
+def _print_rest(count: int, what: str) -> None:
+    if count > _MOST_ROWS:
+        click.echo(f"and {count - _MOST_ROWS:,} more {what}; --json lists all")
 
 
 def _print_lines(lines: list[str]) -> None:
@@ -123,7 +143,7 @@ def _current_jobs(overview: StatusOverview) -> list[Risk]:
 
 
 def _warnings(overview: StatusOverview) -> list[str]:
-    warnings = list(overview.warnings)
+    warnings = [*budget_warnings(overview.report), *overview.warnings]
     store = overview.store
     if store:
         if not store.usable:
@@ -142,13 +162,15 @@ def _fleet_lines(fleet: FleetView, headline: str) -> Iterator[str]:
     if fleet.jobs:
         saved = len(fleet.saved_at_notice)
         yield f"  with a fresh snapshot: {len(fleet.fresh):,}; known to be saved at a notice: {saved:,}"
-    for jobs in fleet.by_reason:
+    for jobs in fleet.by_reason[:_MOST_ROWS]:
         yield f"  {fleet_jobs_text(jobs)}: {truncate(jobs[0].explanation, LONGEST)}"
         yield f"    Fix: {jobs[0].fix}"
-    for jobs in fleet.short_of_grace:
+    if len(fleet.by_reason) > _MOST_ROWS:
+        yield f"  and {len(fleet.by_reason) - _MOST_ROWS:,} more reasons; --json lists all"
+    for jobs in fleet.short_of_grace[:_NAMED_JOBS]:
         yield f"  {fleet_jobs_text(jobs)}: {jobs[0].short_grace_text}"
         yield f"    Fix: {SHORT_GRACE_FIX}"
-    for jobs in fleet.by_gpu_costs:
+    for jobs in fleet.by_gpu_costs[:_NAMED_JOBS]:
         yield f"  {fleet_jobs_text(jobs)}: for its takes, {jobs[0].gpu_costs}"
     for job in fleet.restarted[:_NAMED_JOBS]:
         yield f"  {fleet_jobs_text([job])} has started from the top: {truncate(job.started_anew, LONGEST)}"
@@ -166,19 +188,21 @@ def _outage_lines(outage: OutageReport, now: float) -> Iterator[str]:
         yield f"    {outage.command}"
 
 
-def _node_rows(nodes: list[NodeOverview]) -> list[tuple[str, str, str]]:
+def _node_rows(nodes: list[NodeOverview], *, names_jobs: bool) -> list[tuple[str, str, str]]:
     """Return a row for each group of nodes that are alike, so that thousands fit on a screen.
     Nodes that don't answer come first.
     """
     groups: dict[tuple[str, str], list[str]] = {}
     for node in sorted(nodes, key=lambda node: node.answers):
-        groups.setdefault((node.condition.word, _use(node)), []).append(node.name)
+        groups.setdefault((node.condition.word, _use(node, names_jobs=names_jobs)), []).append(node.name)
     return [(compress(names), state, use) for (state, use), names in groups.items()]
 
 
-def _use(node: NodeOverview) -> str:
+def _use(node: NodeOverview, *, names_jobs: bool) -> str:
     uses = []
-    if node.jobs:
+    if not names_jobs and (node.jobs or node.slurm_jobs):
+        uses.append("in use")
+    elif node.jobs:
         uses.append(f"job {first_names(node.jobs, _NAMED_JOBS)}")
     elif node.slurm_jobs:
         uses.append(f"Slurm job {first_names(node.slurm_jobs, _NAMED_JOBS)}")

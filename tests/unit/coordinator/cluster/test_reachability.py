@@ -28,6 +28,6 @@ def test_the_runners_list_of_jobs(tmp_path, monkeypatch):
         assert len(list(jobs)) == len(known)
         return site.calls["n5"]
 
-    assert calls_to_n5() == 6, "a healthy node gets no extra call"
+    assert calls_to_n5() == 7, "an agent that can't list its trees gets one call for each job"
     site.dead.add("n5")
-    assert calls_to_n5() == 2
+    assert calls_to_n5() == 3

@@ -9,9 +9,9 @@ from unittest import mock
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.policy.config.model import KEPT
 from cw_snapshot.coordinator.policy.config.parser import parse_policy, read_policy
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
-from cw_snapshot.coordinator.policy.fleet.expiry import KEPT
 from cw_snapshot.coordinator.policy.kubernetes import expiry, fleet
 from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, runs_among
 from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
@@ -171,7 +171,7 @@ def test_snapshots_expire_a_week_after_the_run_unless_pinned(tmp_path, monkeypat
 
 
 def test_an_expired_snapshot_leaves_an_audit_line(tmp_path, monkeypatch):
-    def expire_runs(documents, read_owner, get_repository, now):
+    def expire_runs(documents, read_owner, get_repository, *_):
         with get_repository().deleting(SnapshotRef("team.job", "20260102T000000Z-00000000")):
             return []
 

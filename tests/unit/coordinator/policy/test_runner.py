@@ -19,6 +19,8 @@ from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor
 from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
 from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy import runner as runner_module
+from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
+from cw_snapshot.coordinator.policy.budgets.keeper import BudgetKeeper
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election, ElectionStatus
 from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
@@ -40,6 +42,7 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import RunOutcome
 from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import GpuHarm
 from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.fleet_report import FleetReport, StorageUse
 from cw_snapshot.coordinator.records.gpu_drivers import change_driver
 from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record
 from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
@@ -377,15 +380,24 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
     harm = GpuHarm("a", "n1", time.time(), "it has crashed")
     change_driver(outcomes.store, "driver 610 on H100", lambda record: record.confirmed_by(harm))
     outcomes.renew()
+    budgets = BudgetKeeper(TakeAdmission(), [], lambda: True, print)
+    budgets._report = FleetReport(bandwidth=1, storage=StorageUse(0, 2, 1))
     metrics = PolicyMetrics(
         None,
         [supervisor],
         expiries=lambda: {("node", "n1"): 1.0},
         election=election,
         fabric=fabric,
-        nodes=lambda: [*nodes.families(), *fleet_families(FleetView([])), *outcomes.families()],
+        nodes=lambda: [
+            *nodes.families(),
+            *fleet_families(FleetView([])),
+            *outcomes.families(),
+            *budgets.families(),
+        ],
     )
-    metrics.update({"a": PolicyJobState(stats=stats, refusals=("nccl",))}, {"a"})
+    metrics.update(
+        {"a": PolicyJobState(stats=stats, refusals=("nccl",)), "_repository": PolicyJobState()}, {"a"}
+    )
     told = {sample.name for family in metrics.collect() for sample in family.samples}
     deploy = Path(__file__).parents[4] / "deploy"
     for name in ("prometheus-alerts.yaml", "grafana-dashboard.json"):

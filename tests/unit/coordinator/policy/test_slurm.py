@@ -275,3 +275,20 @@ def test_whether_a_snapshot_is_of_another_run(run, is_other):
         summary={"job": {"command": ["train", "n1"], "labels": {"slurm.job": "7", "slurm.step": "0"}}},
     )
     assert run.is_other_runs(commit) is is_other
+
+
+@pytest.mark.parametrize(
+    ("run", "is_other"),
+    [
+        (NewRun(["train", "--key=a"], {}, ["train", "--key=<redacted>"], last_has_finished=True), False),
+        (NewRun(["train", "--key=b"], {}, ["train", "--key=<redacted>"], last_has_finished=True), True),
+        (NewRun(["train", "--key=b"], {}, ["train", "--key=<redacted>"]), False),
+        (NewRun(["evaluate", "--key=a"], {}, ["evaluate", "--key=<redacted>"]), True),
+    ],
+)
+def test_runs_are_told_apart_though_the_cluster_store_hides_their_secrets(run, is_other):
+    summary = {
+        "cluster_job": {"command": ["train", "--key=<redacted>"]},
+        "records": [{"command": ["train", "--key=a"]}],
+    }
+    assert run.is_other_runs(SimpleNamespace(nodes=[], summary=summary)) is is_other

@@ -412,7 +412,7 @@ def test_a_task_whose_restore_the_store_has_lost_is_not_told_to_start(site, monk
 def test_a_preemption_that_ends_the_job_between_two_looks_is_counted(
     site, monkeypatch, state, preempted, outcomes
 ):
-    monkeypatch.setattr(slurm_queue, "jobs_not_ended", set)
+    monkeypatch.setattr(slurm_queue, "states_of_jobs", dict)
     site.update(state=state, preempted=preempted)
     site.tracker.follow_others([site.record], {})
     assert site.outcomes() == outcomes

@@ -209,11 +209,25 @@ def test_many_keys_are_read_ahead_with_few_requests_and_only_for_the_block(etcd:
     store._client.call = lambda *arguments: asked.append(arguments) or call(*arguments)
     with store.reading_ahead(wanted):
         assert [store.get(key) for key in wanted] == expected
-        assert len(asked) == 3
+        assert len(asked) == 4  # this etcd has refused the first, as too large
         store.put(wanted[1], {}, None)
         with ThreadPoolExecutor(1) as other_thread:
             assert other_thread.submit(store.get, wanted[1]).result()
     assert store.get(wanted[1])
+
+
+def test_a_full_etcd_still_deletes(tmp_path: Path) -> None:
+    with running_etcd(tmp_path, options=("--quota-backend-bytes=1000000",)) as server:
+        store = EmptyEtcd.on(server, tmp_path).store()
+        version = store.put(KEY, {}, None)
+        with pytest.raises(ClusterStoreFullError):
+            for number in range(1000):
+                store.put(f"large/{number}.json", {"text": "x" * 100_000}, None)
+        with pytest.raises(StoreConflictError):
+            store.put(KEY, None, str(int(version) + 1))
+        assert store.get(KEY)
+        store.put(KEY, None, version)
+        assert store.get(KEY) is None
 
 
 def test_a_learners_refusal_is_not_that_of_all_members(etcd: EmptyEtcd) -> None:

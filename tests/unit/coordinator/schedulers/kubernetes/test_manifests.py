@@ -40,10 +40,16 @@ def test_the_priority_class_has_a_quota() -> None:
 
 
 def test_agents_write_only_in_the_namespace_of_their_store() -> None:
+    # The one exception, for the key of a new repository, can neither read nor change anything.
+    new_secrets = {"apiGroups": [""], "resources": ["secrets"], "verbs": ["create"]}
     writing = [
         role["metadata"].get("namespace")
         for role in OBJECTS
-        if any(set(rule["verbs"]) - {"get", "list", "watch"} for rule in role.get("rules", ()))
+        if any(
+            set(rule["verbs"]) - {"get", "list", "watch"}
+            for rule in role.get("rules", ())
+            if rule != new_secrets
+        )
     ]
     assert writing == [f"{base('DaemonSet')['metadata']['namespace']}-store"]
     for container in (POD["initContainers"][0], POD["containers"][2]):

@@ -1,21 +1,22 @@
 """Learns with one question to each node which jobs run whole, so that those need no questions of their own.
 
 Invariant: an answer here only ever says that a job runs. Its end, a migration and a silent node are left to
-the questions in `jobs.py`, which guard against commands that change the job meanwhile.
+the questions in `../jobs.py`, which guard against commands that change the job meanwhile.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
-from cw_snapshot.coordinator.cluster.jobs import OPTIONAL_NODE_TIMEOUT
 from cw_snapshot.coordinator.protocol.messages.topics import RUNNING_TREES, NoQuestion, RunningTreeJson
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
+_ANSWER_TIME = timedelta(seconds=2)
 FEW_JOBS = 4
 """Up to so many jobs are asked for one by one. That is as cheap, and waits for a dead node only once."""
 
@@ -32,7 +33,7 @@ def trees_of_whole_jobs(
     nodes = {node for job in jobs for node in job.nodes if node in cluster.nodes}
     with cluster.connect(sorted(nodes)) as clients:
         calls = {
-            node: client.ask_call(RUNNING_TREES, NoQuestion(), OPTIONAL_NODE_TIMEOUT)
+            node: client.ask_call(RUNNING_TREES, NoQuestion(), _ANSWER_TIME)
             for node, client in clients.items()
         }
         answers = ask_all(calls, only_reads=True)
