@@ -141,15 +141,28 @@ def test_the_saved_pods_are_resumed(release: Release, tmp_path: Path) -> None:
     assert restored == repository.list_snapshots() != []
 
 
+def run_across_an_upgrade(installation: Installation, module: str, first_line: str) -> None:
+    command = [installation.python, "-m", f"tests.release.schedulers.{module}"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=files.PROJECT, text=True, **pipes) as site:
+        assert site.stdout.readline() == first_line
+        installation.upgrade()
+        site.communicate("\n")
+    assert site.returncode == 0
+
+
 @pytest.mark.root
 @pytest.mark.lab
 @pytest.mark.slow
 def test_a_slurm_job_that_the_release_has_saved_goes_on_after_an_upgrade(lasting: Path, fifth: Path) -> None:
-    installation = Installation(lasting, fifth)
-    command = [installation.python, "-m", "tests.release.schedulers.slurm_upgrade"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, cwd=files.PROJECT, text=True, **pipes) as site:
-        assert site.stdout.readline() == "saved\n"
-        installation.upgrade()
-        site.communicate("\n")
-    assert site.returncode == 0
+    run_across_an_upgrade(Installation(lasting, fifth), "slurm_upgrade", "saved\n")
+
+
+@pytest.mark.root
+@pytest.mark.lab
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_a_slurm_job_outlives_an_upgrade_new_certificates_new_keys_and_a_full_bucket(
+    lasting: Path, fifth: Path
+) -> None:
+    run_across_an_upgrade(Installation(lasting, fifth), "slurm_operations", "taken\n")

@@ -180,6 +180,7 @@ def _from_conda(package: str) -> Path:
 
 def minio(folder: Path) -> Server:
     """A real one, from conda-forge. It neither looks for updates nor reports home."""
+    folder.mkdir(parents=True, exist_ok=True)
     (port,) = free_ports(1)
     command = [
         str(_from_conda("minio-server=2025.01.20") / "minio"), "server", str(folder / "data"),
