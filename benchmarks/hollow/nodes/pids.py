@@ -44,7 +44,7 @@ def _is_running(pid: int, _starttime: int = 0) -> bool:
 def _read_stat(pid: int) -> SimpleNamespace:
     if not _is_running(pid):
         raise procfs.ProcessGoneError(pid=pid)
-    return SimpleNamespace(starttime=pid, state="S", comm="hollow")
+    return SimpleNamespace(starttime=pid, ppid=0, state="S", comm="hollow")
 
 
 def show_to_product() -> None:

@@ -45,7 +45,10 @@ class SharedServer(grpc.GenericRpcHandler):
 
         def serve(request: Any, context: grpc.ServicerContext) -> Any:
             # gRPC does not tell which address was dialled. Over a `local` route, it is also the source.
-            node, services = self._agents[context.peer().split(":")[1]]
+            _, *address = context.peer().split(":")
+            if not address:
+                context.abort(grpc.StatusCode.CANCELLED, "the caller has gone")
+            node, services = self._agents[address[0]]
             act_as(node)
             method = getattr(_method_in(services, handler_call_details), kind)
             name = node.traffic.count_call(handler_call_details.method, request, context.peer())

@@ -75,7 +75,7 @@ class SlurmSite:
         *,
         is_encrypted=False,
         grace=120,
-        release: SlurmRelease | None,
+        release: SlurmRelease | None = None,
     ) -> None:
         self.folder = folder
         self.repository = ""

@@ -62,9 +62,13 @@ def test_the_same_holds_for_a_job_that_has_moved() -> None:
         assert_equal_for_each_node(small, large)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "step"), [("plain", "heal"), ("containers", "recover"), ("slurm", "recover")]
+    ("kind", "step"),
+    [
+        pytest.param("plain", "heal", marks=pytest.mark.slow),
+        pytest.param("containers", "recover", marks=pytest.mark.slow),
+        ("slurm", "recover"),
+    ],
 )
 def test_the_process_that_restores_a_job_is_measured(kind: str, step: str) -> None:
     _, take, recovery = costs_of(6, "take", step, kind=kind)
