@@ -15,6 +15,7 @@ def in_daemon_thread(work: Callable[[], _T]) -> Future[_T]:
     on a dead mount, store or link.
     """
     future: Future[_T] = Future()
+    future.set_running_or_notify_cancel()  # a cancelled future would refuse the result, with a traceback
 
     def run() -> None:
         try:
