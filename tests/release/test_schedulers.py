@@ -44,7 +44,7 @@ def as_read(store: DirectoryStore, key: str) -> Any:
     readers = {
         "slurm": lambda: [slurm.fleet()],
         "slurm/jobs": lambda: slurm.jobs().values(),
-        "slurm/ended": lambda: slurm.ended().values(),
+        "slurm/ended": lambda: dict(slurm.ended()).values(),
         "runs": pods.runs,
         "takes": pods.takes,
     }

@@ -16,6 +16,7 @@ from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, snapshot_time
 
+_RECORDS_AT_ONCE = 1024
 _RUNS_ON_SECONDS = 6 * 3600
 """For how long after its last snapshot a job counts as running, if only the repository knows it."""
 
@@ -64,5 +65,10 @@ def _records(store: JobRecords) -> Iterator[tuple[JobRecord | ClusterJob, float 
     """Yield each job's record, with a time by which the job had ended, or None if no end is known."""
     for view in store.all():
         yield view.record, ended_at(view)
-    for job in filter(None, read_records(store.cluster.names(), store.cluster.find)):
-        yield job, store.cluster.ended_by(job)
+    names = store.cluster.names()
+    for first in range(0, len(names), _RECORDS_AT_ONCE):
+        batch = names[first : first + _RECORDS_AT_ONCE]
+        with store.cluster.reading_ahead(batch):
+            jobs = filter(None, read_records(batch, store.cluster.find))
+            with_ends = [(job, store.cluster.ended_by(job)) for job in jobs]
+        yield from with_ends

@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -169,7 +170,7 @@ class SharedPolicyState(PolicyStateStorage):
 
     def delete_old(self) -> None:
         with self._failing_fast():
-            for key, entry in (self._store.list(SCHEDULES) | self._store.list(HEALING)).items():
+            for key, entry in chain(self._store.scan(SCHEDULES), self._store.scan(HEALING)):
                 with dropping(StoreConflictError, KeyError, TypeError):
                     if runtime.time() - entry.document["wall"] > _KEPT.total_seconds():
                         self._store.put(key, None, entry.version)

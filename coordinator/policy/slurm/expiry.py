@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import cache
 
 from cw_snapshot.coordinator.policy.config.model import KEPT
 from cw_snapshot.coordinator.policy.fleet.expiry import delete_unpinned
@@ -21,21 +22,16 @@ def expire(
     :param opened: returns the repository; called only if there is something to delete.
     :param kept_completed: as the policy file's `keep_completed_for`.
     """
-    expired = {
-        key: record
-        for key, record in documents.ended().items()
-        if now - record.ended > (kept_completed if record.has_completed else KEPT).total_seconds()
-    }
-    if not expired:
-        return
-    repository = opened()
-    for key, record in expired.items():
+    repository = cache(opened)
+    for key, record in documents.ended():
+        if now - record.ended <= (kept_completed if record.has_completed else KEPT).total_seconds():
+            continue
         is_early = now - record.ended <= KEPT.total_seconds()
         owner = of_uid(record.uid)
         has_left = False
         for step in record.steps:
             has_left |= yield from delete_unpinned(
-                repository, step.id, owner, step.adopted, record.ended, is_early
+                repository(), step.id, owner, step.adopted, record.ended, is_early
             )
             documents.delete(f"{SCHEDULES}/{step.id}.json")
         if not has_left:
@@ -46,6 +42,6 @@ def ended_jobs(documents: SlurmDocuments) -> dict[tuple[str, str], float]:
     """Return when each step has ended whose snapshots have yet to expire, by its owner and id."""
     return {
         (of_uid(record.uid), step.id): record.ended
-        for record in documents.ended().values()
+        for _, record in documents.ended()
         for step in record.steps
     }

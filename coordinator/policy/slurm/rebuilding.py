@@ -140,7 +140,7 @@ class RecordRebuilder:
         # Read in this order. Then a job that ends meanwhile is in one of the two lists of records.
         snapshots = snapshots_by_job(self._repository, lambda name: bool(self._number_in(name)))
         records = self._documents.jobs()
-        ended_ids = {step.id for record in self._documents.ended().values() for step in record.steps}
+        ended_ids = {step.id for _, record in self._documents.ended() for step in record.steps}
         by_number: dict[int, dict[str, list[SnapshotRef]]] = {}
         for name in snapshots.keys() - ended_ids:
             by_number.setdefault(self._number_in(name), {})[name] = snapshots[name]

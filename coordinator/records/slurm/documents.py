@@ -5,7 +5,7 @@ See docs/internals/slurm.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from copy import deepcopy
 
 import msgspec
@@ -13,7 +13,7 @@ import msgspec
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document
-from cw_snapshot.coordinator.records.store.typed import get_as, list_as, parse_as
+from cw_snapshot.coordinator.records.store.typed import get_as, list_as, parse_as, scan_as
 
 _FLEET = "slurm/fleet.json"
 _JOBS = "slurm/jobs"
@@ -113,9 +113,9 @@ class SlurmDocuments:
         """Return whether the job is known to have ended for good after this record's attempt."""
         return self.store.get(_ended_key(record)) is not None
 
-    def ended(self) -> dict[str, SlurmJobRecord]:
-        """Return the records of ended jobs by their keys."""
-        return list_as(self.store, _ENDED, SlurmJobRecord)
+    def ended(self) -> Iterator[tuple[str, SlurmJobRecord]]:
+        """Yield the keys and records of ended jobs."""
+        return scan_as(self.store, _ENDED, SlurmJobRecord)
 
     def delete(self, key: str) -> None:
         self.store.update(key, lambda _: None)

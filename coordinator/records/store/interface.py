@@ -14,7 +14,7 @@ import os
 import re
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import takewhile
@@ -158,6 +158,12 @@ class ClusterStore(ABC):
         """Return the documents directly in a folder, such as `cluster-jobs`, by key. Holds are left out, and
         so is a damaged document, with a warning.
         """
+
+    def scan(self, folder: str) -> Iterator[tuple[str, StoredDocument]]:
+        """Yield what :meth:`list` returns, with only a part in memory at a time if the store can. Use it for
+        a folder that grows with the history, where 50,000 documents would take hundreds of megabytes.
+        """
+        return iter(self.list(folder).items())
 
     @abstractmethod
     def hold(self, key: str, who: str = "") -> AbstractContextManager[Hold]:

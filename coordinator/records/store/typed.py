@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TypeVar
 
 import msgspec
@@ -28,10 +29,13 @@ def get_as(store: ClusterStore, key: str, form: type[_T]) -> _T | None:
 
 def list_as(store: ClusterStore, folder: str, form: type[_T]) -> dict[str, _T]:
     """Return a folder's documents by their keys."""
-    records = {}
-    for key, stored in store.list(folder).items():
+    return dict(scan_as(store, folder, form))
+
+
+def scan_as(store: ClusterStore, folder: str, form: type[_T]) -> Iterator[tuple[str, _T]]:
+    """Yield a folder's keys and documents, as `ClusterStore.scan` does."""
+    for key, stored in store.scan(folder):
         try:
-            records[key] = parse_as(key, stored.document, form)
+            yield key, parse_as(key, stored.document, form)
         except StateDamagedError as error:  # one damaged document must not hide the others
             warn_once(error.message)
-    return records

@@ -160,21 +160,19 @@ class SharedJobDocuments(JobDocuments):
         return self._read(job).changed
 
     def names(self) -> list[str]:
-        documents = self._listing(FOLDER)
-        if documents is None:
-            return sorted(self._entries.copies.jobs())
-        return sorted(job for job, document in documents.items() if "record" in document)
+        jobs = self._listing(FOLDER, lambda document: "record" in document)
+        return sorted(self._entries.copies.jobs() if jobs is None else jobs)
 
-    def _listing(self, folder: str) -> dict[str, Document] | None:
-        """Return the documents in a folder of the store, by job id; None while the store is away."""
+    def _listing(self, folder: str, counts: Callable[[Document], bool] = lambda _: True) -> set[str] | None:
+        """Return the ids of the jobs with a document in a folder of the store; None while that is away."""
         try:
             with self._entries.reaching() as store:
-                listing = store.list(folder)
+                keys = [key for key, stored in store.scan(folder) if counts(stored.document)]
         except ClusterStoreUnreachableError as error:
             self._outages[_ALL_JOBS] = error
             return None
         self._outages.pop(_ALL_JOBS, None)
-        return {PurePosixPath(key).stem: stored.document for key, stored in listing.items()}
+        return {PurePosixPath(key).stem for key in keys}
 
     def claim_sweep(self, period: timedelta) -> bool:
         """Return True to only one of the agents and runners that ask in each period."""
@@ -298,7 +296,7 @@ class SharedJobDocuments(JobDocuments):
             return self._entries.copies.jobs()
         # Drop the local copies of the jobs that neither may run nor are held by us.
         self._entries.keep_only({*index, *self._epochs})
-        return set(index)
+        return index
 
     def recent(self) -> set[str]:
         return self.listed()

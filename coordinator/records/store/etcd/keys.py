@@ -48,6 +48,14 @@ class EtcdWrite:
     """After a refusal, what the key holds."""
 
 
+@dataclass(frozen=True, slots=True)
+class PagePosition:
+    """Where the listing of a folder goes on. By default, at its beginning."""
+
+    start: bytes = b""
+    limit: int = _FIRST_PAGE
+
+
 class EtcdKeys:
     """The keys of one store.
 
@@ -94,25 +102,29 @@ class EtcdKeys:
                 entries[key] = next(iter(step.read.entries), None)
         return entries
 
-    async def read_folder(self, prefix: str) -> dict[str, api.Entry]:
-        """Read the keys that begin with `prefix` and have no further slash."""
-        folder = start = self.name(prefix)
+    async def read_page(
+        self, prefix: str, position: PagePosition
+    ) -> tuple[dict[str, api.Entry], PagePosition | None]:
+        """Read some of the keys that begin with `prefix` and have no further slash. Also return where the
+        next page begins, or None after the last.
+        """
+        folder = self.name(prefix)
+        start = position.start or folder
+        limit = min(PAGE, position.limit)
+        page = await self._range(api.Range(key=start, end=folder[:-1] + _AFTER_SLASH, limit=limit))
         entries = {}
-        limit = min(PAGE, _FIRST_PAGE)
-        while True:
-            page = await self._range(api.Range(key=start, end=folder[:-1] + _AFTER_SLASH, limit=limit))
-            for entry in page.entries:
-                name, nested, _ = entry.key.removeprefix(folder).partition(b"/")
-                if nested:
-                    start = folder + name + _AFTER_SLASH  # the next page skips the rest of this subfolder
-                else:
-                    start = folder + name + b"\0"  # the next possible key
-                    entries[prefix + name.decode(errors="surrogateescape")] = entry
-            if not page.more:
-                return entries
-            # etcd limits a page by keys, not by bytes. Expect the next entries to be like these.
-            largest = max(len(entry.key) + len(entry.value) for entry in page.entries)
-            limit = min(PAGE, 1 + _PAGE_BYTES // largest)
+        for entry in page.entries:
+            name, nested, _ = entry.key.removeprefix(folder).partition(b"/")
+            if nested:
+                start = folder + name + _AFTER_SLASH  # the next page skips the rest of this subfolder
+            else:
+                start = folder + name + b"\0"  # the next possible key
+                entries[prefix + name.decode(errors="surrogateescape")] = entry
+        if not page.more:
+            return entries, None
+        # etcd limits a page by keys, not by bytes. Expect the next entries to be like these.
+        largest = max(len(entry.key) + len(entry.value) for entry in page.entries)
+        return entries, PagePosition(start, 1 + _PAGE_BYTES // largest)
 
     async def write(self, key: str, value: bytes, replaces: int, lease: int = 0) -> EtcdWrite:
         """Write a key if its last write has the revision `replaces`, or with 0 if it does not exist.

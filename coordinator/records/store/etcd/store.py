@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient
 from cw_snapshot.coordinator.records.store.etcd.holds import EtcdHold, EtcdHolds, holder_of
-from cw_snapshot.coordinator.records.store.etcd.keys import EtcdKeys
+from cw_snapshot.coordinator.records.store.etcd.keys import EtcdKeys, PagePosition
 from cw_snapshot.coordinator.records.store.interface import (
     DOCUMENT_SUFFIXES,
     ClusterStore,
@@ -87,9 +87,13 @@ class EtcdStore(ClusterStore):
         return str(written.revision)
 
     def list(self, folder: str) -> dict[str, StoredDocument]:
-        entries = self._client.run(self._keys.read_folder(folder_prefix(folder)))
-        keys = (key for key in entries if key.endswith(DOCUMENT_SUFFIXES))
-        return readable_documents(keys, lambda key: _document(entries[key]))
+        return dict(self.scan(folder))
+
+    def scan(self, folder: str) -> Iterator[tuple[str, StoredDocument]]:
+        position: PagePosition | None = PagePosition()
+        while position:
+            entries, position = self._client.run(self._keys.read_page(folder_prefix(folder), position))
+            yield from _documents(entries).items()
 
     @contextmanager
     def hold(self, key: str, who: str = "") -> Iterator[Hold]:
@@ -109,6 +113,11 @@ class EtcdStore(ClusterStore):
         from cw_snapshot.coordinator.records.store.etcd.health import examine, judge
 
         return judge(self._client.run(examine(self._client)))
+
+
+def _documents(entries: dict[str, api.Entry]) -> dict[str, StoredDocument]:
+    keys = (key for key in entries if key.endswith(DOCUMENT_SUFFIXES))
+    return readable_documents(keys, lambda key: _document(entries[key]))
 
 
 def _document(entry: api.Entry) -> StoredDocument:

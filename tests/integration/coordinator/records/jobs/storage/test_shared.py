@@ -58,10 +58,10 @@ class Machine(EtcdStore):
         self.largest = max(self.largest, len(json.dumps(document)))
         return super().put(key, document, version)
 
-    def list(self, folder):
-        found = super().list(folder)
-        self.calls["listed"] += len(found)
-        return found
+    def scan(self, folder):
+        for found in super().scan(folder):
+            self.calls["listed"] += 1
+            yield found
 
     @contextmanager
     def hold(self, key, who=""):
