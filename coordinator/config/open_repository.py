@@ -27,7 +27,8 @@ PASSPHRASE_VARIABLE = "CW_SNAPSHOT_PASSPHRASE"  # noqa: S105 (the name of a vari
 class BadKeyFileError(CwError):
     """The {kind} can't be read from {path}: {why}.
 
-    Fix: name a readable file; `head -c 32 /dev/urandom >FILE` makes a new key file.
+    Fix: name a readable file. If it is lost, copy it from your backup or from a node: no new key opens an
+    existing repository. For a new repository, `head -c 32 /dev/urandom >FILE` makes a key file.
     """
 
     code = "bad-key-file"

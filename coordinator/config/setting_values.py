@@ -19,8 +19,8 @@ _DURATION = re.compile(_NUMBER + r"\s*(ms|[smhdw]|(?:sec|second|min|minute|hr|ho
 _UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _LONGEST = timedelta(days=365)
 _LARGEST = 1 << 60
-_SIZE = re.compile(_NUMBER + r"\s*([KMGT]?)(?:i?B|(?<=[KMGT])i)?", re.IGNORECASE)
-_SIZE_STEPS = ("", "K", "M", "G", "T")
+_SIZE = re.compile(_NUMBER + r"\s*([KMGTP]?)(?:i?B|(?<=[KMGTP])i)?", re.IGNORECASE)
+_SIZE_STEPS = ("", "K", "M", "G", "T", "P")
 
 
 def parse_duration(text: Any, longest: timedelta = _LONGEST) -> timedelta:

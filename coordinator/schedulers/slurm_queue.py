@@ -195,6 +195,12 @@ def states_of_jobs() -> dict[int, str]:
     return {_number(job): state for job, state in rows(("JobID", "State"), "--array", "--states=all")}
 
 
+def preempted_jobs() -> set[int]:
+    """Return the jobs that have had the notice of a preemption, also those that have ended since."""
+    listed = rows(("JobID", "PreemptTime"), "--array", "--states=all")
+    return {_number(job) for job, preempted_at in listed if _number(preempted_at)}
+
+
 def has_ended(state: str | None) -> bool:
     """Return whether a job is over for good. None stands for a job that Slurm has forgotten."""
     return state is None or state in _ENDED

@@ -25,8 +25,9 @@ def test_a_jobs_node_takes_it_until_the_storage_budget_refuses(site):
         op for op in json.loads(site.type("cw-snapshot status --all --json"))["operations"] if op["snapshot"]
     ]
     assert take["who"]["host"] == "n1"
-    listed = site.type("cw-snapshot ps --json")
-    assert "<redacted>" in listed and "hunter2" not in listed
+    for command in ("ps", "list", f"show {by_policy}"):
+        listed = site.type(f"cw-snapshot {command} --json")
+        assert "<redacted>" in listed and "hunter2" not in listed
 
     site.take(f"{job}.0")
     site.write_policy(start_after="1s", top="bandwidth: 1G\nstorage_budget: 1M")
@@ -41,7 +42,9 @@ def test_a_jobs_node_takes_it_until_the_storage_budget_refuses(site):
 
     site.write_policy(start_after="1s", top="bandwidth: 1G")
     site.wait("both are protected", lambda: site.reasons() == {job: "", later: ""})
+    assert "still run" in site.type("! cw-snapshot rm --owner nobody 2>&1")
     site.end_jobs()
+    site.wait("they have ended", lambda: site.type("cw-snapshot rm --owner nobody --dry-run || true"))
     assert site.type("cw-snapshot rm --owner nobody").count("deleted") == 3
 
 

@@ -24,9 +24,6 @@ class TakeAdmission:
         self._budget: BandwidthBudget | None = None
         self._in_pods: Set[str] = frozenset()
         self._owner_count = 0
-        self._charged: dict[str, int] = {}
-        """The bytes that each running take was charged."""
-        self._saving: Set[str] = frozenset()
 
     def set_policy(self, document: PolicyDocument) -> None:
         rate = self._budget.rate if self._budget else None
@@ -73,22 +70,16 @@ class TakeAdmission:
                 demand for demand in allowed if demand.job in grants or demand.job not in self._in_pods
             ]
         chosen = self._budget.choose(allowed, self._demands_of(running), self._owner_count, room, now.ticks)
-        self._charged |= {demand.job: demand.expected_bytes for demand in chosen}
-        self.waiting_pods = self.waiting_pods - self._charged.keys()
+        self.waiting_pods = self.waiting_pods - {demand.job for demand in chosen}
         return [demand.job for demand in chosen]
 
     def note_end(self, job: str, stored_bytes: int | None, now: Instant) -> None:
-        """Correct the budget by what a take has stored; None if that is unknown, as after a failure."""
-        charged = self._charged.pop(job, None)
-        if self._budget and charged is not None and stored_bytes is not None:
-            self._budget.charge(stored_bytes - charged, now.ticks)
+        if self._budget:
+            self._budget.end_take(job, stored_bytes, now.ticks)
 
     def note_saves(self, saving: Set[str], now: Instant) -> None:
-        """Charge the saves that have begun since the last call, of those that are under way."""
         if self._budget:
-            for demand in self._demands_of(saving - self._saving):
-                self._budget.charge_save(demand.expected_bytes, now.ticks)
-        self._saving = saving
+            self._budget.note_saves(self._demands_of(saving), now.ticks)
 
     def _demands_of(self, jobs: Iterable[str]) -> list[TakeDemand]:
         return [self.demands[job] for job in jobs if job in self.demands]

@@ -13,7 +13,7 @@ The budget goes, in this order, to:
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 _BURST_SECONDS = 60.0
@@ -62,6 +62,16 @@ def needed_bandwidth(demands: Iterable[TakeDemand]) -> int:
     return round(sum((demand.last_bytes or 0) / demand.every for demand in demands if demand.every))
 
 
+@dataclass(frozen=True, slots=True)
+class _Charge:
+    """What a take or a save was charged when it began."""
+
+    demand: TakeDemand
+    at: float
+    held_seconds: float
+    """For how long it holds back all takes, if it is a save, or else its owner's guaranteed part."""
+
+
 class BandwidthBudget:
     """:param rate: the bytes a second."""
 
@@ -72,6 +82,8 @@ class BandwidthBudget:
         self._saves_paid_at = -math.inf
         self._share_paid_at: dict[str, float] = {}
         """Likewise for what each owner has started on its guaranteed part."""
+        self._takes: dict[str, _Charge] = {}
+        self._saves: dict[str, _Charge] = {}
 
     def choose(
         self, waiting: Iterable[TakeDemand], running: Iterable[TakeDemand], owners: int, room: int, now: float
@@ -90,17 +102,19 @@ class BandwidthBudget:
         def can_start(demand: TakeDemand) -> bool:
             return len(chosen) < room and demand.job not in chosen and busy.isdisjoint(demand.places)
 
-        def start(demand: TakeDemand) -> None:
+        def start(demand: TakeDemand, share_seconds: float = 0) -> None:
             chosen[demand.job] = demand
             busy.update(demand.places)
-            self.charge(demand.expected_bytes, now)
+            self._charge(demand.expected_bytes, now)
+            self._takes[demand.job] = _Charge(demand, now, share_seconds)
 
         # These don't wait for the whole budget, which one large take may have spent for hours ahead.
         guaranteed_rate = self.rate * _GUARANTEED_SHARE / max(owners, 1)
         for demand in by_risk:
             if demand.owner not in self._share_paid_at and can_start(demand):
-                self._share_paid_at[demand.owner] = now + demand.expected_bytes / guaranteed_rate
-                start(demand)
+                share_seconds = demand.expected_bytes / guaranteed_rate
+                self._share_paid_at[demand.owner] = now + share_seconds
+                start(demand, share_seconds)
         for demand in by_risk:
             if self._paid_at > now:
                 break
@@ -108,10 +122,35 @@ class BandwidthBudget:
                 start(demand)
         return list(chosen.values())
 
-    def charge(self, size: int, now: float) -> None:
-        """Charge bytes. A negative size returns what a take was charged, and has not stored."""
-        self._paid_at = max(self._paid_at, now - _BURST_SECONDS) + size / self.rate
+    def end_take(self, job: str, stored_bytes: int | None, now: float) -> None:
+        """Correct the budget by what a take has stored; None if that is unknown, as after a failure."""
+        charge = self._takes.pop(job, None)
+        if charge:
+            refund = self._correct(charge, stored_bytes, now)
+            if charge.demand.owner in self._share_paid_at:
+                self._share_paid_at[charge.demand.owner] -= refund
 
-    def charge_save(self, size: int, now: float) -> None:
-        self.charge(size, now)
-        self._saves_paid_at = min(max(self._saves_paid_at, now) + size / self.rate, now + _LONGEST_SAVES)
+    def note_saves(self, saving: Collection[TakeDemand], now: float) -> None:
+        """Charge the saves that have begun since the last call, given all that are under way."""
+        for job in self._saves.keys() - {demand.job for demand in saving}:
+            self._saves_paid_at -= self._correct(self._saves.pop(job), None, now)
+        for demand in saving:
+            if demand.job not in self._saves:
+                self._charge(demand.expected_bytes, now)
+                begins = max(self._saves_paid_at, now)
+                self._saves_paid_at = min(begins + demand.expected_bytes / self.rate, now + _LONGEST_SAVES)
+                self._saves[demand.job] = _Charge(demand, now, self._saves_paid_at - begins)
+
+    def _correct(self, charge: _Charge, stored_bytes: int | None, now: float) -> float:
+        """Replace a charge by what was stored. Return how many of its `held_seconds` were too many."""
+        charged = charge.demand.expected_bytes
+        if stored_bytes is None:
+            # A guess may be a thousand times too large, so it costs no more than the time that it has run.
+            is_guess = charge.demand.last_bytes is None
+            stored_bytes = min(charged, round(self.rate * (now - charge.at))) if is_guess else charged
+        self._charge(stored_bytes - charged, now)
+        return charge.held_seconds * max(0, 1 - stored_bytes / charged) if charged else 0
+
+    def _charge(self, size: int, now: float) -> None:
+        """A negative size returns bytes."""
+        self._paid_at = max(self._paid_at, now - _BURST_SECONDS) + size / self.rate

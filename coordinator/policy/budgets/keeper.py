@@ -142,8 +142,9 @@ class BudgetKeeper:
             runtime.time(),
         )
         if self._storage.refused != (earlier.refused if earlier else []):
-            refused = ", ".join(self._storage.refused) or "nobody"
-            self._log(f"storage budget: the regular takes of {refused} are refused")
+            refused = ", ".join(self._storage.refused)
+            takes = f"the regular takes of {refused}" if refused else "no more takes"
+            self._log(f"storage budget: {takes} are refused")
         self._admission.refused_owners = frozenset(self._storage.refused)
         self._reported_at = -math.inf
 

@@ -117,7 +117,10 @@ def _budget(value: Any) -> int:
 
 
 def _bandwidth(value: Any) -> int:
-    return _budget(str(value).removesuffix("/s"))
+    size = str(value).removesuffix("/s")
+    if re.search(r"[KMGT]b$", size):  # it would be read as eight times as much
+        raise ValueError(f"{value!r} looks like bits; give bytes a second, such as 1.25G for 10 Gbit/s")
+    return _budget(size)
 
 
 def _within_kept(value: timedelta) -> timedelta:

@@ -65,8 +65,8 @@ SLURM_TEXTS = _COMMON_TEXTS | {
         "start cw-snapshot-agent there, under Slurm's name of the node",
     ),
     "no-plugin": (
-        "it has started before its node had the plugin and the policy",
-        "check plugstack.conf there; the job's next start is protected",
+        "it has started before its node had the plugin and a policy that protects it",
+        "the job's next start is protected; if it is not, check plugstack.conf on that node",
     ),
     "not-wrapped": (
         "the plugin could not start cw-task for it",

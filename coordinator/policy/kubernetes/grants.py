@@ -58,19 +58,28 @@ class TakeGranter:
         self.budget = BandwidthBudget(rate)
         self._store = store
         self._granted: set[str] = set()
-        self._saving: set[str] = set()
+        self._safe_at_grant: dict[str, float] = {}
+        """By job, until its granted take has ended. The leader sees that end only as a newer `safe_at`."""
 
     def grant(self, facts: KubernetesFacts, demands: Sequence[TakeDemand], now: float) -> None:
         saving = {record.job for record in facts.records if record.generation.save}
-        for demand in demands:
-            if demand.job in saving and demand.job not in self._saving:
-                self.budget.charge_save(demand.expected_bytes, now)
-        self._saving = saving
+        self.budget.note_saves([demand for demand in demands if demand.job in saving], now)
+        self._end_takes(demands, now)
 
         waiting = {takes.job for takes in facts.takes if takes.is_waiting}
         self._granted &= waiting
         asking = [demand for demand in demands if demand.job in waiting and demand.job not in self._granted]
         owners = len({demand.owner for demand in demands})
-        self._granted |= {demand.job for demand in self.budget.choose(asking, (), owners, len(asking), now)}
+        for demand in self.budget.choose(asking, (), owners, len(asking), now):
+            self._granted.add(demand.job)
+            self._safe_at_grant[demand.job] = demand.safe_at
         grants = TakeGrants(now, sorted(self._granted))
         self._store.update(_KEY, lambda _: msgspec.to_builtins(grants))
+
+    def _end_takes(self, demands: Sequence[TakeDemand], now: float) -> None:
+        demand_of_job = {demand.job: demand for demand in demands}
+        for job, safe_at in list(self._safe_at_grant.items()):
+            demand = demand_of_job.get(job)
+            if demand is None or demand.safe_at > safe_at:
+                self.budget.end_take(job, demand.last_bytes if demand else None, now)
+                del self._safe_at_grant[job]

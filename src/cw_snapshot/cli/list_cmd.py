@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from functools import cache
 from typing import TYPE_CHECKING, TypedDict
 
 import click
@@ -53,11 +54,28 @@ def describe(commit: Commit, *, pinned: bool, marked: bool) -> ListedEntryJson:
         "incarnation": commit.incarnation,
         "created": commit.created.isoformat(timespec="seconds"),
         "nodes": [tree.node for tree in commit.nodes],
-        "summary": {key: value for key, value in commit.summary.items() if key not in ("job", "outlines")},
+        "summary": _shown_summary(commit) if kind is EntryKind.SNAPSHOT else tensor_summary(commit),
     }
-    if kind is EntryKind.SNAPSHOT:
-        return document
-    return {**document, "nodes": [], "summary": tensor_summary(commit)}
+    return document if kind is EntryKind.SNAPSHOT else {**document, "nodes": []}
+
+
+def _shown_summary(commit: Commit) -> dict[str, object]:
+    """Return a snapshot's summary, without the secrets in its commands."""
+    from cw_snapshot.coordinator.host.redaction import without_secrets
+    from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of, summary_of_records
+
+    hidden = cache(without_secrets)  # thousands of trees may have one command
+    summary = summary_of(commit)
+    shown = {key: value for key, value in commit.summary.items() if key not in ("job", "outlines")}
+    records = records_of(summary)
+    for record in filter(None, records):
+        record["command"] = hidden(tuple(record.get("command", ())))
+    if records:
+        shown |= summary_of_records(records)
+    job = summary.get("cluster_job")
+    if job and "command" in job:
+        shown["cluster_job"] = {**job, "command": hidden(tuple(job["command"]))}
+    return shown
 
 
 def _marks(**marks: bool) -> str:

@@ -19,16 +19,28 @@ if TYPE_CHECKING:
 _COMMITS_AT_ONCE = 256
 
 
+class OwnerHasRunningJobsError(CwError):
+    """Jobs of {owner} still run, and would lose their snapshots; nothing was deleted.
+
+    Fix: end those jobs first, or give `--force`.
+    """
+
+    code = "owner-has-running-jobs"
+    exit_code = ExitCode.REFUSED
+
+
 @command(
     "rm",
     ExitCode.REFUSED,
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.REFUSED: "a snapshot is pinned; none was deleted"},
+    meanings={ExitCode.REFUSED: "a snapshot is pinned, or the owner has a running job; none was deleted"},
 )
 @settings_options("repository", "cluster")
-@click.option("--force", is_flag=True, help="Also delete pinned snapshots.")
+@click.option(
+    "--force", is_flag=True, help="Also delete pinned snapshots, and with --owner those of running jobs."
+)
 @click.option(
     "--owner",
     metavar="OWNER",
@@ -71,6 +83,8 @@ def rm_command(
     pinned_names = [f"{ref.job}/{ref.snapshot}" for ref in refs if ref in pinned]
     if pinned_names and not force:
         raise SnapshotPinnedError(count=len(pinned_names), evidence=pinned_names)
+    if owner is not None and not force:
+        _refuse_running(context, owner, refs)
     if dry_run:
         names = [f"{ref.job}/{ref.snapshot}" for ref in refs]
         lines = "\n".join(f"would delete {name}" for name in names)
@@ -123,8 +137,20 @@ def _of_owner(repository: Repository, name: str) -> list[SnapshotRef]:
         snapshots = (commit for commit in commits if kind_of(commit) is EntryKind.SNAPSHOT)
         refs += [commit.ref for commit in snapshots if owner_of_commit(commit) == owner]
     if not refs:
-        raise SnapshotNotFoundError(token=f"of {owner}")
+        error = SnapshotNotFoundError(token=f"of {owner}")
+        error.evidence.append("`cw-snapshot repo stats` lists the owners")
+        raise error
     return refs
+
+
+def _refuse_running(context: CommandContext, owner: str, refs: list[SnapshotRef]) -> None:
+    """An owner who has left has no running jobs, so the name may be mistaken."""
+    records = context.store()
+    running = {job.id for job in records.cluster.active() if job.should_run is not False}
+    running |= {view.record.id for view in records.all_running()}
+    affected = sorted(running & {ref.job for ref in refs})
+    if affected:
+        raise OwnerHasRunningJobsError(owner=owner, evidence=affected)
 
 
 def _is_job(context: CommandContext, name: str) -> bool:

@@ -23,7 +23,8 @@ def budget_lines(report: FleetReport) -> Iterator[str]:
     if storage:
         sizes = [f"{owner_text(owner)} {size_text(size)}" for owner, size in storage.owners.items()]
         owners = f"; by owner: {', '.join(sizes[:_NAMED_OWNERS])}" if sizes else ""
-        yield f"Storage: {size_text(storage.stored)} of a budget of {size_text(storage.budget)}{owners}"
+        used = f"{size_text(storage.stored)} of a budget of {size_text(storage.budget)}"
+        yield f"Storage: {used}, at {utc_text(storage.at)} UTC{owners}"
 
 
 def budget_warnings(report: FleetReport) -> Iterator[str]:
@@ -35,8 +36,8 @@ def budget_warnings(report: FleetReport) -> Iterator[str]:
     if report.storage and report.storage.refused:
         owners = first_names([owner_text(owner) for owner in report.storage.refused], _NAMED_OWNERS)
         yield (
-            f"the repository is near its budget, so the regular takes of {owners} are refused. Fix: raise "
-            "`storage_budget` in the policy file, or delete or unpin snapshots"
+            f"the repository is near or over its budget, so the regular takes of {owners} are refused. "
+            "Fix: raise `storage_budget` in the policy file, or delete or unpin snapshots"
         )
 
 

@@ -17,7 +17,9 @@ from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_
 from cw_snapshot.coordinator.policy.fleet.expiry import delete_unpinned
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 from cw_snapshot.coordinator.policy.kubernetes.grants import TakeGranter, read_grants
+from cw_snapshot.coordinator.policy.slurm.interruptions import InterruptionCounter
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.pins import pin
 from cw_snapshot.storage.catalog.repository import Repository
@@ -59,7 +61,8 @@ def test_only_a_file_with_a_bandwidth_gets_more_than_four_takes():
 
 
 @pytest.mark.parametrize(
-    "line", ["bandwidth: 10", "storage_budget: 0", "keep_completed_for: 8d", "bandwidth: 1Gbit"]
+    "line",
+    ["bandwidth: 10", "storage_budget: 0", "keep_completed_for: 8d", "bandwidth: 1Gbit", "bandwidth: 10Gb/s"],
 )
 def test_a_budget_that_cannot_be_meant_is_refused(line):
     with pytest.raises(PolicyFileError):
@@ -98,8 +101,49 @@ def test_the_most_gpu_hours_at_risk_go_first_and_an_owner_has_one_take_on_a_node
 
 def test_no_take_starts_until_the_saves_are_paid_for():
     budget = BandwidthBudget(10)
-    budget.charge_save(300, 0)
+    budget.note_saves([demand("saved", size=300)], 0)
+    budget.note_saves([], 0)
     assert starts(budget, [demand("a")], 40)["a"][0] == 30
+
+
+def test_the_guess_for_a_first_save_holds_nothing_back_after_its_end():
+    budget = BandwidthBudget(10)
+    budget.note_saves([demand("saved", size=None)], -5)
+    assert budget.choose([demand("a")], [], 1, 1, -1) == []
+    budget.note_saves([], 0)
+    times = starts(budget, [demand("a")], 100)["a"]
+    assert times[0] <= 1 and len(times) >= 10
+
+
+@pytest.mark.parametrize("stored", [50, None])
+def test_an_owner_gets_its_part_back_if_its_first_take_was_smaller_than_the_guess(stored):
+    budget = BandwidthBudget(10)
+    waiting = [demand("huge", "b", size=10**15), demand("a", size=None)]
+    assert len(budget.choose(waiting, [], 2, 2, -5)) == 2
+    budget.end_take("a", stored, 0)
+    assert starts(budget, [demand("a")], 40)["a"][0] in (15, 16)
+
+
+def test_the_leader_corrects_the_guess_when_a_pod_has_its_first_snapshot(tmp_path):
+    store = DirectoryStore(tmp_path)
+    takes = SimpleNamespace(job="a", is_waiting=True)
+    facts = SimpleNamespace(records=[], takes=[takes])
+    granter = TakeGranter(store, 10)
+    granter.grant(facts, [demand("a", size=None)], NOW)
+    takes.is_waiting = False
+    granter.grant(facts, [demand("a", safe_at=NOW)], NOW + 30)
+    takes.is_waiting = True
+    granter.grant(facts, [demand("a", safe_at=NOW)], NOW + 60)
+    assert read_grants(store, NOW + 60) == {"a"}
+
+
+def test_a_preempted_job_counts_as_interrupted_though_it_has_failed_between_two_looks(monkeypatch):
+    monkeypatch.setattr(slurm_queue, "states_of_jobs", lambda: {1: "FAILED", 2: "FAILED"})
+    monkeypatch.setattr(slurm_queue, "preempted_jobs", lambda: {1})
+    counter = InterruptionCounter()
+    counter.note(SimpleNamespace(number=n, attempt=0, gpus=1, started=0, preempted=0) for n in (1, 2))
+    counter.note([])
+    assert len(counter.interrupted) == 1
 
 
 def test_the_need_goes_by_the_last_takes():
