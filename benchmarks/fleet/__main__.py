@@ -32,7 +32,8 @@ def main() -> int:
         report.add(against(cpu, [large[cpu]], [small[cpu]], unit="s", peer=f"{count // 10} jobs", most=12))
     report.add(at_most("leader_memory", large["leader_memory"], unit="MiB", most=1e9 / 2**20))
     report.add(at_most("edit_seconds", large["edit_seconds"], unit="s", most=60))
-    report.add(Row("status_lines", large["status_lines"], ""))
+    for name in ("status_lines", "saves_begun"):
+        report.add(Row(name, large[name], ""))
     for name in ("adoption_seconds", "array_end_seconds", "takeover_seconds", "preemption_seconds"):
         report.add(Row(name, large[name], "s"))
     return report.finish(options.json)

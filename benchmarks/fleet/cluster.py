@@ -141,18 +141,24 @@ class FleetCluster:
         return list(placed)
 
     def change(self, numbers: Iterable[int], fields: Mapping[str, object]) -> None:
-        """Change jobs in Slurm's queue, and report each node's steps as its agent would."""
+        """Change jobs in Slurm's queue."""
         for number in numbers:
             self._jobs[number] |= fields
+        # The reports take many seconds, which a preemption's notice must not lose.
+        if "PreemptTime" not in fields:
+            self._report_steps()
+        new = _QUEUE.with_suffix(".new")
+        new.write_text(json.dumps(self._jobs))
+        new.replace(_QUEUE)
+
+    def _report_steps(self) -> None:
+        """Report each node's steps, as its agent would."""
         steps: dict[int, list[tuple[int, str]]] = {node: [] for node in range(self._hollow.scenario.nodes)}
         for number, nodes in self._nodes_by_job.items():
             for node in nodes if self._jobs[number]["State"] == "RUNNING" else ():
                 steps[node].append((number, "0"))
         for node, of_node in steps.items():
             write_report(open_store(self.settings), node_name(node), of_node, time.time())
-        new = _QUEUE.with_suffix(".new")
-        new.write_text(json.dumps(self._jobs))
-        new.replace(_QUEUE)
 
     def add_history(self, example: int, count: int) -> None:
         """Store the records of so many ended jobs, as copies of those of an ended `example`."""

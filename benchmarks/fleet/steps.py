@@ -61,6 +61,12 @@ def _until_logged(words: str, count: int) -> float:
     return _seconds_until(words, lambda: _LOG.read_text().count(words) >= count)
 
 
+def _decided_saves() -> set[int]:
+    """Return the jobs whose saves have begun, or were given up."""
+    given_up = re.findall(r"Slurm job (\d+): not saved", _LOG.read_text())
+    return {int(number) for number in (*given_up, *(save.name for save in SAVES.iterdir()))}
+
+
 def _start_runner() -> subprocess.Popen[bytes]:
     with _LOG.open("w") as log:
         return subprocess.Popen(
@@ -143,8 +149,9 @@ def measure(running: int, ended: int) -> dict[str, float]:
     preempted = jobs[: running // 5]
     cluster.change(preempted, {"PreemptTime": int(time.time()), "EndTime": int(time.time()) + 600})
     figures["preemption_seconds"] = _seconds_until(
-        "all saves are asked for", lambda: len(list(SAVES.iterdir())) == len(preempted)
+        "each job is saved, or gets its signal", lambda: _decided_saves() >= set(preempted)
     )
+    figures["saves_begun"] = len(list(SAVES.iterdir()))
     return figures | {"leader_memory": max(peak, _stop(runner))}
 
 
