@@ -2,7 +2,7 @@
 version: 1
 # What all takes together may upload each second. `cw-snapshot cluster status` says if the jobs need more.
 bandwidth: 10G
-# Set this below the size of the bucket: docs/guides/fleet.md.
+# Set this below the size of the bucket: docs/pilot/storage.md.
 # storage_budget: 500T
 # A job that has succeeded will not be resumed. After other ends, its snapshots stay for seven days.
 keep_completed_for: 1h
