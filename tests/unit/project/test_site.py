@@ -1,0 +1,70 @@
+"""The manual builds as a site, and the pilot's examples and README's share of job shapes are true."""
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.policy.config.parser import parse_policy
+
+PROJECT = Path(__file__).parents[3]
+PILOT = sorted(PROJECT.glob("docs/pilot/*.md"))
+
+
+def build(project: Path, *options: str | Path) -> subprocess.CompletedProcess[str]:
+    command = [PROJECT / "scripts/site", "build", "--config-file", project / "mkdocs.yml", *options]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.merge
+def test_the_site_has_every_page_and_refuses_a_broken_link(tmp_path: Path) -> None:
+    done = build(PROJECT, "--site-dir", tmp_path / "site")
+    assert done.returncode == 0, done.stderr
+    searched = json.loads((tmp_path / "site/search/search_index.json").read_text())["docs"]
+    assert {"overview.html", "pilot/off.html", "reference/errors.html"} <= {
+        entry["location"] for entry in searched
+    }
+
+    small = tmp_path / "small"
+    (small / "docs").mkdir(parents=True)
+    (small / "scripts").mkdir()
+    shutil.copy(PROJECT / "scripts/site_hooks.py", small / "scripts")
+    settings = (PROJECT / "mkdocs.yml").read_text().partition("\nnav:")[0]
+    (small / "mkdocs.yml").write_text(f"{settings}\nnav: [Start: [README.md], Internals: []]\n")
+    (small / "docs/README.md").write_text("# Manual\n\n[one](#gone), [two](../deploy/gone.yaml)\n")
+    done = build(small)
+    assert done.returncode != 0
+    assert "#gone" in done.stderr and "gone.yaml" in done.stderr
+
+
+def test_the_policy_files_of_the_pilot_are_valid() -> None:
+    blocks = [
+        found for page in PILOT for found in re.findall(r"(?ms)^ *```yaml\n(.*?)^ *```", page.read_text())
+    ]
+    assert len(blocks) >= 3
+    for block in blocks:
+        parse_policy(block, Path("policy.yaml"))
+
+
+def test_the_alerts_of_the_pilot_exist() -> None:
+    rules = (PROJECT / "deploy/prometheus-alerts.yaml").read_text()
+    named = {name for page in PILOT for name in re.findall(r"`((?:[A-Z][a-z]+){2,})`", page.read_text())}
+    assert named - set(re.findall(r"alert: (\w+)", rules)) == {"GraceTime"}
+
+
+def test_the_share_of_job_shapes_follows_from_their_tables() -> None:
+    def totals(scheduler: str) -> tuple[int, int, str]:
+        page = (PROJECT / f"docs/reference/{scheduler}-shapes.md").read_text()
+        samples = re.findall(r"\*\*(\d+) of (\d+)\*\*", page)
+        return sum(int(part) for part, _ in samples), sum(int(whole) for _, whole in samples), page
+
+    scripts, all_scripts, page = totals("slurm")
+    scripts -= sum(map(int, re.search(r"EFA, (\d+) in the first sample and (\d+)", page).groups()))
+    manifests, all_manifests, _ = totals("kubernetes")
+    share = round(100 * (scripts + manifests) / (all_scripts + all_manifests))
+    readme = (PROJECT / "README.md").read_text()
+    for words in (f"**{share} % ", f"{scripts} of {all_scripts} [", f"{manifests} of {all_manifests} ["):
+        assert words in readme
