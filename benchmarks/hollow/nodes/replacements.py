@@ -165,6 +165,7 @@ def _stand_ins() -> dict[str, object]:
             paused.top
         ),
         "snapshot.gpu.nccl.control:NcclRanks": trees.HollowNcclRanks,
+        "coordinator.node.gpu.fleet_takes:VettedRanks": lambda pids, _features: trees.HollowNcclRanks(pids),
         "snapshot.gpu.nccl.bootstrap_paths:listening": trees.bootstrap_groups,
         "snapshot.preflight.gpu.nccl_findings:before_teardown": lambda findings, _: findings,
         "snapshot.preflight.gpu.nccl_findings:after_teardown": no_findings,
