@@ -186,9 +186,11 @@ class ClusterJobStore:
         """Return a command as its job's record may hold it. A shared store gets no secrets: it is backed up
         unencrypted, and every node can read it.
         """
+        if not self.shared:
+            return list(command)
         from cw_snapshot.coordinator.host.redaction import without_secrets
 
-        return without_secrets(command) if self.shared else list(command)
+        return without_secrets(command)
 
     def save(self, record: ClusterJob) -> None:
         self._change(record.id, lambda _: record)
