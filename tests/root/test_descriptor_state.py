@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shlex
 import subprocess
@@ -90,10 +91,26 @@ def pair(listener, protocol):
     return client, listener.accept()[0]
 old = pair(server, 6)
 """
+CLONE_NEWNET = 0x40000000
+
+
+@pytest.fixture
+def multipath() -> Iterator[None]:
+    """Run the test's commands in a network namespace that has MPTCP, which a machine may have turned off."""
+    libc = ctypes.CDLL(None)
+    with Path("/proc/thread-self/ns/net").open() as former:
+        assert libc.unshare(CLONE_NEWNET) == 0
+        try:
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+            Path("/proc/sys/net/mptcp/enabled").write_text("1")
+            yield
+        finally:
+            assert libc.setns(former.fileno(), CLONE_NEWNET) == 0
 
 
 @pytest.mark.slow
 @pytest.mark.every_criu("criu4.2-oldkernel")
+@pytest.mark.usefixtures("multipath")
 def test_a_multipath_server_comes_back_as_tcp(engine: Engine) -> None:
     start(
         engine,
@@ -107,6 +124,7 @@ def test_a_multipath_server_comes_back_as_tcp(engine: Engine) -> None:
     assert rest(engine) == ["hello"] * 3
 
 
+@pytest.mark.usefixtures("multipath")
 def test_a_multipath_connection_is_refused(engine: Engine) -> None:
     start(engine, MPTCP_SERVER + "a, b = pair(server, 262)", "b.send(b.recv(9)); print(a.recv(9).decode())")
     plan = engine.run("take", "job", "--plan", "--json")
