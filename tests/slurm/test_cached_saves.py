@@ -90,7 +90,8 @@ def test_it_falls_back_if_a_node_dies_in_the_upload(cached):
     site.take(f"{job}.0", f"--repo {cached.url}")
     (regular,) = cached.snapshots(f"{job}.0")
     taken_at = site.runs(job, "train0")[0][-1]
-    site.wait_counting(job, "train0")
+    # Slurm records a preemption in whole seconds, and a snapshot of that second counts as its save.
+    site.wait("two seconds pass", lambda: site.runs(job, "train0")[0][-1] > taken_at + 10)
     preempt(cached, job, "n1", "n2")
     site.lose("n1")
     resume(site, job)
