@@ -86,7 +86,7 @@ _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
 
 _USER_FLAGS = ("-u", "--user", "--proxy-user")
 """The command-line options, of curl and others, whose value is user:password and must be hidden."""
-_HARMLESS_OPTION = re.compile(r"[\w.-]*(dir|path|folder|[_-]tokens|tokenizer([_-]name)?)", re.IGNORECASE)
+_HARMLESS_OPTION = re.compile(r"[\w.-]*(dir|path|folder|tokenizer([_-]name)?)", re.IGNORECASE)
 
 
 def is_secret_name(name: str) -> bool:
@@ -228,6 +228,8 @@ def without_secrets(command: Sequence[str]) -> list[str]:
     words = Redactor().arguments(command)
     for position, word in enumerate(command):
         option = word.partition("=")[0] if "=" in word or position == 0 else command[position - 1]
-        if _HARMLESS_OPTION.fullmatch(option) and "://" not in word:
+        # `--max-tokens 100` is a count, but `--api-tokens` may name secrets.
+        is_count = option.lower().endswith("tokens") and word.rpartition("=")[2].isdecimal()
+        if is_count or (_HARMLESS_OPTION.fullmatch(option) and "://" not in word):
             words[position] = word
     return words

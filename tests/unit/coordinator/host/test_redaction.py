@@ -12,7 +12,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
+from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor, without_secrets
 
 SAFE = string.ascii_letters + string.digits + "-_.~+/=!$%^*(),;#?@:&"
 secrets = st.text(SAFE, min_size=8, max_size=60)
@@ -183,3 +183,9 @@ def test_a_joined_option_and_a_list_of_secrets() -> None:
     document = {"command": ["curl", "--user=bob:h7Gq"], "api_keys": ["2LmX", "9vT4"]}
     expected = {"command": ["curl", f"--user=bob:{HIDDEN}"], "api_keys": [HIDDEN, HIDDEN]}
     assert Redactor().document(document) == expected
+
+
+def test_a_recorded_command_keeps_a_count_of_tokens_and_hides_tokens():
+    kept = ["train", "--max-tokens", "100", "--max_new_tokens=8", "--tokenizer=gpt2"]
+    assert without_secrets([*kept, "--api-tokens", "hunter2"]) == [*kept, "--api-tokens", HIDDEN]
+    assert without_secrets(["--api_tokens=hunter2"]) == [f"--api_tokens={HIDDEN}"]
