@@ -31,8 +31,6 @@ _MOST_LISTED_PACKS = 100_000
 _COMMITS_AT_ONCE = 256
 _MOST_RELEASES = 2000
 _PUBLISHED_OWNERS = 100
-_PRUNE_DELAY = timedelta(hours=2)
-"""Besides `free_after`: until an hourly prune marks the data, and until another frees it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +84,7 @@ class StorageInventory:
         written = self._read_new_commits()
         jobs = self._jobs()
         kept = sum(map(storage.size_of, jobs.values()))
-        freed_before = now - (free_after + _PRUNE_DELAY).total_seconds() if free_after else 0
+        freed_before = now - (free_after + storage.PRUNE_DELAY).total_seconds() if free_after else 0
         released = [release for release in earlier if release.at > freed_before][-_MOST_RELEASES:]
         # Retention, expiry and operators have deleted this much since the last round.
         by_others = 0 if self._kept_bytes is None else max(0, self._kept_bytes + written - kept)

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from datetime import timedelta
 
 from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.policy.budgets.storage import PRUNE_DELAY
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob, TakeTimes, job_timing, rules_of
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
@@ -21,8 +21,6 @@ from cw_snapshot.coordinator.records.fleet_report import ProtectionNeeds
 _UPLOAD_OF_NODE = 1 << 30
 """The bytes a second that one node is assumed to upload."""
 _DEFAULT_INTERVAL = 3600.0
-_UNTIL_FREED = timedelta(hours=2)
-"""Besides `free_after`: until an hourly prune marks deleted data, and until another frees it."""
 
 
 def nodes_of(job: FleetJob) -> list[str]:
@@ -53,7 +51,7 @@ def needs_of_observed(
             bandwidth += sum(sizes) / _interval(rules, len(nodes))
             most_on_node = max([most_on_node, *sizes])
     kept = max(1, rules.retention.keep_last) if rules.retention else 1
-    storage = total * kept + bandwidth * (document.free_after + _UNTIL_FREED).total_seconds()
+    storage = total * kept + bandwidth * (document.free_after + PRUNE_DELAY).total_seconds()
     grace = needed_grace(SaveCost(most_on_node / _UPLOAD_OF_NODE), has_handler=False)
     return ProtectionNeeds(round(total), round(bandwidth), round(storage), math.ceil(grace))
 

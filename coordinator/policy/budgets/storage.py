@@ -13,11 +13,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 
 from cw_snapshot.coordinator.records.fleet_report import ReleasedBytes
 from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW
 from cw_snapshot.storage.format.commit import SnapshotRef
 
+PRUNE_DELAY = timedelta(hours=2)
+"""Besides `free_after`: until an hourly prune marks deleted data, and until another frees it."""
 _DELETES_FROM = 0.8
 _REFUSES_FROM = 0.9
 _REFUSES_ALL_FROM = 0.97
