@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.unexpected_errors import log_failure_of_task, log_unexpected
 from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
-from cw_snapshot.coordinator.policy.budgets.keeper import BudgetKeeper
+from cw_snapshot.coordinator.policy.budgets.keeper import BudgetEnforcer
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.policy.config.rules import (
@@ -128,7 +128,7 @@ class RunnerDeps:
     """The loops that protect a scheduler's jobs which know nothing of cw-snapshot."""
     outcomes: OutcomeCounter | None = None
     admission: TakeAdmission = field(default_factory=TakeAdmission)
-    budgets: BudgetKeeper | None = None
+    budgets: BudgetEnforcer | None = None
     background_cpu: Callable[[], float] = float
     """Returns the CPU seconds so far of threads that do no part of a poll, and so must not delay the next."""
 

@@ -70,7 +70,7 @@ class BudgetedFleet(Protocol):
         """Return the GPU-seconds of each observed job that was interrupted since the last call."""
 
 
-class BudgetKeeper:
+class BudgetEnforcer:
     """Call :meth:`set_policy` before :meth:`run`."""
 
     def __init__(

@@ -9,7 +9,7 @@ from cw_snapshot.coordinator.records.store.interface import ClusterStore
 from cw_snapshot.errors import CwError
 
 
-class SwitchFilter:
+class ProtectionSwitchFilter:
     """:param store: the one that has the switch; None without a cluster store."""
 
     def __init__(self, store: ClusterStore | None) -> None:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics
     from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
-    from cw_snapshot.coordinator.policy.budgets.keeper import BudgetKeeper
+    from cw_snapshot.coordinator.policy.budgets.keeper import BudgetEnforcer
     from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
     from cw_snapshot.coordinator.policy.fleet.view import FleetView
     from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
@@ -91,13 +91,13 @@ def run_command(
     )
     from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
     from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
-    from cw_snapshot.coordinator.policy.budgets.keeper import BudgetKeeper
+    from cw_snapshot.coordinator.policy.budgets.keeper import BudgetEnforcer
     from cw_snapshot.coordinator.policy.config.model import PolicyDocument
     from cw_snapshot.coordinator.policy.config.parser import read_policy
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.election import Election
     from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
-    from cw_snapshot.coordinator.policy.fleet.switch import SwitchFilter
+    from cw_snapshot.coordinator.policy.fleet.switch import ProtectionSwitchFilter
     from cw_snapshot.coordinator.policy.healing.healer import Healer
     from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
     from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext
@@ -130,9 +130,9 @@ def run_command(
         KubernetesFleet(api, settings, lambda: election.leads, _log_event, admission) if api else None
     )
     fleets: list[SlurmFleet | KubernetesFleet] = [slurm_fleet, *filter(None, [kubernetes_fleet])]
-    budgets = BudgetKeeper(admission, fleets, lambda: election.leads, _log_event)
+    budgets = BudgetEnforcer(admission, fleets, lambda: election.leads, _log_event)
     store = open_shared_store(settings)
-    unless_switched_off = SwitchFilter(PodRunDocuments.of(settings).store if store else None)
+    unless_switched_off = ProtectionSwitchFilter(PodRunDocuments.of(settings).store if store else None)
     healer.among = unless_switched_off
     fleet_view = partial(_fleet_view, fleets, admission)
     outcomes = OutcomeCounter(store, lambda: election.leads, _log_event, fleet_view) if store else None
@@ -242,7 +242,7 @@ def _with_fleet_metrics(
     nodes: NodeMetrics | None,
     fleet_view: Callable[[Set[str]], FleetView | None],
     outcomes: OutcomeCounter | None,
-    budgets: BudgetKeeper,
+    budgets: BudgetEnforcer,
 ) -> Callable[[], list[Metric]]:
     """Return a function that gives the metrics of the nodes, and then those of both fleets together."""
     from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families

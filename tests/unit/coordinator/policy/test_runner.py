@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
 from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
-from cw_snapshot.coordinator.policy.budgets.keeper import BudgetKeeper
+from cw_snapshot.coordinator.policy.budgets.keeper import BudgetEnforcer
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election, ElectionStatus
 from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
@@ -380,7 +380,7 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
     harm = GpuHarm("a", "n1", time.time(), "it has crashed")
     change_driver(outcomes.store, "driver 610 on H100", lambda record: record.confirmed_by(harm))
     outcomes.renew()
-    budgets = BudgetKeeper(TakeAdmission(), [], lambda: True, print)
+    budgets = BudgetEnforcer(TakeAdmission(), [], lambda: True, print)
     budgets._report = FleetReport(bandwidth=1, storage=StorageUse(0, 2, 1))
     metrics = PolicyMetrics(
         None,
