@@ -34,6 +34,35 @@ def test_a_pass_counts_until_a_file_changes(shell):
     assert check.stdout.startswith("main: last passed on") and "soak" not in check.stdout
 
 
+def test_a_pass_is_carried_over_to_one_commit_and_the_record_says_why(shell, tmp_path):
+    passed_on = shell("git rev-parse --short=12 HEAD").stdout.strip()
+    shell(f"scripts/passed-parts main true && scripts/passed-parts soak true && echo new >source && {COMMIT}")
+    carried_to = shell("git rev-parse --short=12 HEAD").stdout.strip()
+
+    check = shell("scripts/passed-parts --carry 'only a & help text changed' soak && scripts/passed-parts")
+
+    assert check.stdout == f"main: last passed on {passed_on}, which has other files\n"
+    soak = (tmp_path / "tests/passed.txt").read_text().splitlines()[-1]
+    assert soak.split()[:2] == ["soak", passed_on]
+    assert soak.endswith(f"carried to {carried_to} because only a & help text changed")
+    assert "soak: last passed" in shell(f"echo newer >source && {COMMIT} && scripts/passed-parts").stdout
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("scripts/passed-parts --carry 'a comment changed' main soak", "soak has no pass"),
+        ("scripts/passed-parts --carry soak main", "takes a reason"),
+        ("echo more >source; scripts/passed-parts --carry 'a comment changed' main", "commit your changes"),
+    ],
+)
+def test_carrying_over_needs_a_pass_a_reason_and_a_commit(shell, tmp_path, line, cause):
+    shell(f"scripts/passed-parts main true && echo new >source && {COMMIT}").check_returncode()
+    refused = shell(line)
+    assert refused.returncode == 2 and cause in refused.stderr
+    assert "carried" not in (tmp_path / "tests/passed.txt").read_text()
+
+
 @pytest.mark.parametrize(
     ("changed", "status"),
     [("README.md", 0), ("docs/guide.md", 0), ("docs/picture.png", 0), ("tests/data.md", 1)],
