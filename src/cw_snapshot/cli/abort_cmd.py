@@ -20,7 +20,7 @@ from cw_snapshot.errors import ExitCode
     meanings={
         ExitCode.OK: "the operation was aborted and has ended",
         ExitCode.REFUSED: (
-            "the operation has ended already, or runs on another machine and there is no cluster store"
+            "the operation has already ended, or runs on another machine and there is no cluster store"
         ),
         ExitCode.UNREACHABLE: "the cluster store does not answer",
         ExitCode.ABORTED: "the operation's command died, or the wait for the operation was interrupted",
@@ -30,10 +30,10 @@ from cw_snapshot.errors import ExitCode
 @settings_options("cluster")
 @click.argument("operation", metavar="OP")
 def abort_command(context: CommandContext, operation: str) -> None:
-    """Abort a running take, restore or migration and wait for it to end.
+    """Abort a running snapshot, restore or migration, and wait for it to stop.
 
-    OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted take or
-    migration the job keeps running. An aborted restore kills what it started, on all nodes. The operation's
+    OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted snapshot or
+    migration, the job keeps running. An aborted restore kills what it started, on all nodes. The operation's
     command receives SIGTERM and exits as if you had sent the signal from a terminal.
 
     With a cluster store, the operation may run on any machine. Its command then learns of the abort within 2

@@ -14,4 +14,4 @@ CHECKPOINT_COMMANDS = {
 
 @click.group("checkpoint", cls=LazyGroup, sections={"Commands": CHECKPOINT_COMMANDS}, prefix="checkpoint_")
 def checkpoint_command() -> None:
-    """Export and import the checkpoints that a training saves. To snapshot a running job, use `take`."""
+    """Export and import the checkpoints that a training job saves. To snapshot a running job, use `take`."""

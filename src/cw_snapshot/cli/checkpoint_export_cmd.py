@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 _MEANINGS = {
-    ExitCode.REFUSED: "PATH exists or can't be written, or the checkpoint does not fit the form",
+    ExitCode.REFUSED: "PATH exists or can't be written, or the checkpoint does not fit the format",
     ExitCode.INTEGRITY: "the stored checkpoint is damaged",
 }
 
@@ -26,21 +26,31 @@ _MEANINGS = {
     "--to",
     type=click.Choice(["dcp", "torch", "pretrained"]),
     required=True,
-    help="A folder for dcp.load, a file for torch.load, or the model as a folder for from_pretrained.",
+    help="The output format: a folder for dcp.load, a file for torch.load, or the model as a folder for "
+    "from_pretrained.",
 )
 @click.option("--skip-unsupported", is_flag=True, help="Leave out and list entries that can't be written.")
-@click.option("--prefix", metavar="KEY", help="For pretrained: the model's key (model or state_dict).")
 @click.option(
-    "--files", type=GivenPath(), metavar="DIR", help="For pretrained: take config and tokenizer from here."
+    "--prefix", metavar="KEY", help="For pretrained: the model's key (default: model or state_dict)."
 )
 @click.option(
-    "--python", metavar="PROGRAM", help="For pretrained: check the names with this Python's transformers."
+    "--files",
+    type=GivenPath(),
+    metavar="DIR",
+    help="For pretrained: copy the config and tokenizer from this folder.",
 )
-@click.option("--no-check", is_flag=True, help="For pretrained: don't check or convert the tensors' names.")
 @click.option(
-    "--follow-links", is_flag=True, help="Follow links out of --files, as Hugging Face's cache has them."
+    "--python",
+    metavar="PROGRAM",
+    help="For pretrained: check the names with the transformers package of this Python.",
 )
-@click.option("--readers", metavar="GROUP", help="Let this group, or `all`, read PATH (only you).")
+@click.option("--no-check", is_flag=True, help="For pretrained: don't check or convert the tensor names.")
+@click.option(
+    "--follow-links",
+    is_flag=True,
+    help="Follow symbolic links that lead out of --files, such as those in the Hugging Face cache.",
+)
+@click.option("--readers", metavar="GROUP", help="Let this group, or `all`, read PATH (default: only you).")
 @click.argument("checkpoint")
 @click.argument("path", type=GivenPath())
 def export_command(
@@ -56,10 +66,10 @@ def export_command(
     checkpoint: str,
     path: Path,
 ) -> None:
-    """Write CHECKPOINT to PATH. CHECKPOINT is NAME for the latest, NAME:LABEL, NAME/ID, or an id.
+    """Write CHECKPOINT to PATH. CHECKPOINT is NAME for the latest checkpoint, NAME:LABEL, NAME/ID, or an id.
 
-    PATH must not exist, and appears only when it is whole. The command needs no torch, and its memory grows
-    with the number of shards, not with their size.
+    PATH must not exist, and appears only when it is complete. The command needs no torch, and its memory
+    grows with the number of shards, not with their size.
 
     \b
     cw-snapshot checkpoint export llama.checkpoints:step-500 step-500.pt --to torch

@@ -15,17 +15,19 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 _MEANINGS = {
-    ExitCode.REFUSED: "PATH has an unknown form, or entries that only their own code could read",
+    ExitCode.REFUSED: "PATH has an unknown format, or entries that only their own code could read",
     ExitCode.INTEGRITY: "PATH is damaged or truncated",
 }
 
 
 @command("import", *_MEANINGS, ExitCode.UNREACHABLE, meanings=_MEANINGS)
 @settings_options("repository")
-@click.option("--label", metavar="LABEL", help="The checkpoint's label (the last part of PATH).")
+@click.option("--label", metavar="LABEL", help="The checkpoint's label (default: the last part of PATH).")
 @click.option("--skip-unsupported", is_flag=True, help="Leave out and list entries of unknown classes.")
 @click.option(
-    "--follow-links", is_flag=True, help="Follow links out of the folder, as Hugging Face's cache has them."
+    "--follow-links",
+    is_flag=True,
+    help="Follow symbolic links that lead out of the folder, such as those in the Hugging Face cache.",
 )
 @click.argument("path", type=GivenPath())
 @click.argument("name")
@@ -39,9 +41,9 @@ def import_command(
 ) -> None:
     """Store PATH as the newest checkpoint under NAME.
 
-    PATH is a DCP folder, a file of torch.save, a safetensors file, or a folder that from_pretrained reads.
-    The tensors of the last two get the key `model`. No code of the files' author is run. The command needs no
-    torch, and its memory grows with the number of shards, not with their size.
+    PATH is a DCP folder, a file written by torch.save, a safetensors file, or a folder that from_pretrained
+    reads. The tensors of the last two get the key `model`. No code from the files is run. The command needs
+    no torch, and its memory grows with the number of shards, not with their size.
 
     \b
     cw-snapshot checkpoint import outputs/step-500 llama.checkpoints

@@ -17,8 +17,9 @@ from cw_snapshot.errors import ExitCode
 def check_command(context: CommandContext, file: Path | None) -> None:
     """Check the cluster FILE (default: the configured one) and report every error with its key.
 
-    Mistakes that other commands only warn of are errors here: unknown and repeated keys, repeated addresses,
-    spares that are not among the nodes. The TLS files are checked too. No node is called; `doctor` does that.
+    Mistakes that other commands only warn about are errors here: unknown and repeated keys, repeated
+    addresses, spares that are not among the nodes. The TLS files are checked too. This command contacts no
+    node; use `doctor` to check the nodes.
 
     \b
     cw-snapshot cluster check /etc/cw-snapshot/cluster.json

@@ -13,11 +13,11 @@ from cw_snapshot.errors import ExitCode
 @settings_options("cluster")
 @click.option("--plan", is_flag=True, help="Only show what would be done.")
 def export_command(context: CommandContext, plan: bool) -> int:
-    """Copy the cluster store's records into this machine's state directory, to go on without a cluster store.
-    That copies the records of jobs, their open migrations, the policies' state and budgets, and drained
-    nodes.
+    """Copy the cluster store's records into this machine's state directory, to continue without a cluster
+    store. The copy includes the records of jobs, their open migrations, the state and budgets of policies,
+    and drained nodes.
 
-    Stop the policy runners first, and take `store` out of the cluster file afterwards. The cluster store and
+    Stop the policy runners first, and remove `store` from the cluster file afterwards. The cluster store and
     the jobs are not touched. The command can be repeated, and `cluster import` reverses it.
 
     \b

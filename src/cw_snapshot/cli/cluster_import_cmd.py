@@ -26,13 +26,13 @@ MEANINGS = {
 @settings_options("repository", "cluster")
 @click.option("--plan", is_flag=True, help="Only show what would be done.")
 def import_command(context: CommandContext, plan: bool) -> int:
-    """Move this machine's records of jobs on nodes into the cluster store, with their open migrations, the
-    policies' state and budgets, drained nodes, and the list of nodes that always probe. Run this command on
-    each machine that has started such jobs.
+    """Move this machine's records of jobs on cluster nodes into the cluster store, with their open
+    migrations, the state and budgets of policies, drained nodes, and the list of nodes that always probe. Run
+    this command on each machine that has started such jobs.
 
     If a job has two records, the record that the nodes confirm wins. A running job without a record gets a
-    new record, built from the nodes and the job's newest snapshot. That repairs a cluster store that was
-    restored from a backup.
+    new record, built from the nodes and the job's newest snapshot. In this way, the command repairs a cluster
+    store that was restored from a backup.
 
     Jobs are not touched. The command can be repeated.
 

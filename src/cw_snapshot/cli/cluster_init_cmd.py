@@ -12,7 +12,9 @@ from cw_snapshot.cli.base.setup_options import AUTHORITY_DAYS, DAYS, command_lin
 from cw_snapshot.errors import ExitCode
 
 
-@command("init", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "the folder has an authority already"})
+@command(
+    "init", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "the folder already has a certificate authority"}
+)
 @settings_options()
 @folder_option
 @click.option(
@@ -20,7 +22,7 @@ from cw_snapshot.errors import ExitCode
     type=DAYS,
     default=AUTHORITY_DAYS,
     metavar="N",
-    help="How many days the authority is valid (3650).",
+    help="How many days the authority is valid (default: 3650).",
 )
 def init_command(context: CommandContext, folder: Path, days: int) -> None:
     """Create a cluster's certificate authority.

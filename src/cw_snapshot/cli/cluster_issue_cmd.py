@@ -28,7 +28,10 @@ from cw_snapshot.errors import ExitCode, UsageError
     "issue",
     ExitCode.REFUSED,
     ExitCode.NOT_FOUND,
-    meanings={ExitCode.REFUSED: "Slurm did not list its nodes", ExitCode.NOT_FOUND: "there is no authority"},
+    meanings={
+        ExitCode.REFUSED: "Slurm did not list its nodes",
+        ExitCode.NOT_FOUND: "there is no certificate authority",
+    },
 )
 @settings_options()
 @folder_option
@@ -40,7 +43,7 @@ from cw_snapshot.errors import ExitCode, UsageError
     type=DAYS,
     default=CERTIFICATE_DAYS,
     metavar="N",
-    help="How many days the certificates are valid (365).",
+    help="How many days the certificates are valid (default: 365).",
 )
 def issue_command(
     context: CommandContext,
@@ -54,10 +57,10 @@ def issue_command(
     everybody: bool,
     days: int,
 ) -> None:
-    """Issue or renew the certificates of the nodes HOSTS, and the coordinator's.
+    """Issue or renew the certificates of the nodes HOSTS and of the coordinator.
 
-    Each node gets a folder DIR/nodes/NAME with what its systemd unit expects in /etc/cw-snapshot. A renewal
-    keeps the key. A node's address is looked up by its name, unless it is given.
+    Each node gets a folder DIR/nodes/NAME with the files that its systemd unit expects in /etc/cw-snapshot. A
+    renewal keeps the key. A node's address is looked up by name, unless you give the address.
 
     \b
     cw-snapshot cluster issue 'gpu[001-128]'

@@ -78,10 +78,11 @@ def _row(status: NodeStatus, overview: NodeOverview | None, *, any_spare: bool) 
 @command("nodes")
 @settings_options("cluster")
 def nodes_command(context: CommandContext) -> None:
-    """List the cluster's nodes: which answer, their jobs, and which are free spares, drained or off.
+    """List the cluster's nodes and their jobs, and show which nodes answer and which are free spares, drained
+    or off.
 
-    Each node has a row, with its address. `cluster status` groups the nodes, and adds the jobs' risks and
-    outages. Slurm's own node states are not shown.
+    Each node has a row, with its address. `cluster status` groups the nodes, and also shows which jobs are at
+    risk or down. Slurm's own node states are not shown.
     """
     listing = open_membership(context).listing()
     for problem in listing.problems:

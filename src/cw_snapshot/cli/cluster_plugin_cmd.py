@@ -11,14 +11,14 @@ from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode
 
 
-@command("plugin", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "it could not be compiled"})
+@command("plugin", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "the plugin could not be compiled"})
 @settings_options()
 @click.argument("file", type=GivenPath())
 def plugin_command(context: CommandContext, file: Path) -> None:
     """Build the plugin for this machine's Slurm as FILE, and print its line for plugstack.conf.
 
-    It needs a C compiler and Slurm's headers, and obeys CC and CFLAGS. The nodes, and the machines on which
-    users submit jobs, need FILE and the line. Build it again for each major release of Slurm.
+    The build needs a C compiler and the Slurm headers, and honors CC and CFLAGS. The nodes, and the machines
+    on which users submit jobs, need FILE and the line. Rebuild the plugin for each major release of Slurm.
 
     \b
     cw-snapshot cluster plugin /shared/cw-snapshot.so >>/etc/slurm/plugstack.conf

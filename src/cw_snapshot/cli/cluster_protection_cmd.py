@@ -12,13 +12,16 @@ from cw_snapshot.errors import ExitCode
 @settings_options("cluster")
 @click.argument("position", type=click.Choice(["off", "on"]), required=False, metavar="[off|on]")
 def protection_command(context: CommandContext, position: str | None) -> None:
-    """Turn the protection of all unchanged jobs off or on. Without an argument, show whether it is on.
+    """Turn the protection of all unchanged jobs off or on. Without an argument, show whether protection is
+    on.
 
-    While it is off, no such job is taken, saved, migrated or resumed. Running jobs go on. A job that waits
-    for its restore, or is started again later, starts from the beginning, as it would without cw-snapshot.
-    Its snapshots stay. Jobs that run our commands themselves keep their policies.
+    While protection is off, unchanged jobs are not snapshotted, saved, migrated or resumed. Running jobs keep
+    running. A job that is waiting to be restored, or is started again later, restarts from the beginning, as
+    it would without cw-snapshot. Its snapshots are kept. Jobs that run cw-snapshot commands themselves keep
+    their policies.
 
-    It needs the cluster store, but no policy runner. Jobs that start after `on` are protected again.
+    This command needs the cluster store, but no policy runner. Jobs that start after `on` are protected
+    again.
 
     \b
     cw-snapshot cluster protection off

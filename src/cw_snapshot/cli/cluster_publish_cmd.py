@@ -24,8 +24,8 @@ from cw_snapshot.errors import ExitCode, UsageError
 def publish_command(context: CommandContext) -> None:
     """Write the nodes and spares of this machine's cluster file to the cluster store.
 
-    All machines choose spares from what is published, and warn if their own file differs. Run this after you
-    have changed `nodes` or `spares`, and copy the file to the other machines.
+    All machines choose spares from the published list, and warn if their own file differs. Run this command
+    after you have changed `nodes` or `spares`, and copy the file to the other machines.
 
     \b
     cw-snapshot cluster publish

@@ -19,9 +19,9 @@ from cw_snapshot.errors import ExitCode
 def resume_command(context: CommandContext, nodes: list[str]) -> None:
     """Put repaired NODES (A,B) back in service.
 
-    This ends their drain, and deletes their files NODE.drain, NODE.fenced and NODE.off as this machine sees
-    them. Run this command before a fenced node is powered on. Recover the node's jobs first, because these
-    files are the proof that the node is dead. Slurm is not told.
+    The nodes are no longer drained, and their files NODE.drain, NODE.fenced and NODE.off are deleted, as far
+    as this machine can see those files. Run this command before a fenced node is powered on. Recover the
+    node's jobs first, because these files are the proof that the node is dead. Slurm is not told.
 
     \b
     cw-snapshot cluster resume n3,n4

@@ -42,7 +42,7 @@ _STEPS = {
     ExitCode.NOT_FOUND,
     meanings={
         ExitCode.REFUSED: "it is too early for this step; nothing was changed",
-        ExitCode.NOT_FOUND: "there is no authority",
+        ExitCode.NOT_FOUND: "there is no certificate authority",
     },
 )
 @settings_options()
@@ -51,19 +51,21 @@ _STEPS = {
     "--days",
     type=DAYS,
     metavar="N",
-    help="How many days the new authority (3650) or the new certificates (365) are valid.",
+    help="How many days the new authority (default: 3650) or the new certificates (default: 365) are valid.",
 )
-@click.option("--force", is_flag=True, help="Don't check that all hosts have the files of the step before.")
+@click.option(
+    "--force", is_flag=True, help="Don't check that all hosts have the files from the previous step."
+)
 @click.argument("step", type=click.Choice(list(_STEPS)), metavar="STEP")
 def rotate_command(context: CommandContext, folder: Path, days: int | None, force: bool, step: str) -> None:
-    """Replace the authority and all keys and certificates, while jobs run.
+    """Replace the certificate authority and all keys and certificates, while jobs run.
 
     After each STEP, copy the files to the hosts as the output says. `switch` and `finish` refuse until every
-    agent and etcd member in the cluster file has the files of the step before.
+    agent and etcd member in the cluster file has the files from the previous step.
 
     \b
     begin   create a new authority, and trust both
-    switch  give everybody a key and certificate from the new authority
+    switch  give every host a key and certificate from the new authority
     finish  stop trusting the old authority
 
     \b

@@ -58,10 +58,14 @@ def _print_outcomes(outcomes: Sequence[tuple[str, str, int]]) -> None:
 
 @command("savings")
 @settings_options("cluster")
-@click.option("--last", metavar="DURATION", help="Count only this much of the past, such as 7d.")
-@click.option("--checkpoint-interval", metavar="DURATION", help="How often your jobs would checkpoint (1h).")
+@click.option("--last", metavar="DURATION", help="Count only this recent period, such as 7d.")
 @click.option(
-    "--restart-time", metavar="DURATION", help="How long they would need from a failure to a step (10m)."
+    "--checkpoint-interval", metavar="DURATION", help="How often your jobs would checkpoint (default: 1h)."
+)
+@click.option(
+    "--restart-time",
+    metavar="DURATION",
+    help="How long your jobs would need after a failure to run a step again (default: 10m).",
 )
 def savings_command(
     context: CommandContext, last: str | None, checkpoint_interval: str | None, restart_time: str | None
@@ -72,8 +76,9 @@ def savings_command(
     from --checkpoint-interval and --restart-time, so give your own figures. The newest 1,000 recoveries
     are kept.
 
-    It also counts how often unchanged jobs of Slurm or Kubernetes were saved, not saved, resumed, started
-    anew and harmed, by cause. For these, --last begins at a full hour.
+    The command also counts how often unchanged Slurm or Kubernetes jobs were saved, not saved, resumed,
+    restarted from the beginning or harmed, by cause. For these counts, the period of --last begins on a full
+    hour.
 
     \b
     cw-snapshot cluster savings --last 7d --checkpoint-interval 30m --restart-time 15m

@@ -55,18 +55,20 @@ def _show_own_jobs(context: CommandContext, watch: bool, timeout: str | None) ->
 @settings_options("repository", "cluster", for_users=_show_own_jobs)
 @click.option("--watch", "-w", is_flag=True, help="Refresh every 5 seconds until interrupted.")
 @click.option(
-    "--timeout", metavar="DURATION", help="Wait this long for the nodes, and for the repository (30s)."
+    "--timeout",
+    metavar="DURATION",
+    help="Wait this long for the nodes, and for the repository (default: 30s).",
 )
 def status_command(context: CommandContext, watch: bool, timeout: str | None) -> None:
-    """Show a cluster's state: the nodes, the free spares, each job's work at risk, and what is down.
+    """Show a cluster's state: the nodes, the free spares, the work at risk in each job, and what is down.
 
-    For a job that is down, it says what the job waits for, and the command that helps. The output names
-    whatever could not be read; the exit status is still 0.
+    For a job that is down, the output shows what the job is waiting for, and a command to fix the problem.
+    The output also lists anything that could not be read; the exit status is still 0.
 
-    `status-page` writes the same as a web page, with each job's history. `ps` lists only jobs,
-    `cluster nodes` only nodes, and `status` operations such as takes.
+    `status-page` writes the same information as a web page, with each job's history. `ps` lists only jobs,
+    `cluster nodes` lists only nodes, and `status` lists operations such as snapshots.
 
-    Without root, on a node of Slurm with an agent, it says which of your own jobs are protected.
+    Without root, on a Slurm node that has an agent, the command shows which of your own jobs are protected.
     """
     from cw_snapshot.coordinator.admin.status.overview import read_overview
 

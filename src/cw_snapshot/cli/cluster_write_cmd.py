@@ -39,11 +39,17 @@ if TYPE_CHECKING:
 @click.option(
     "--witnesses",
     metavar="HOSTS",
-    help="The witnesses: the nodes whose agents renew the jobs' leases (default: chosen automatically).",
+    help="The witnesses: the nodes whose agents renew job leases (default: chosen automatically).",
 )
-@click.option("--etcd", metavar="HOSTS", help="Keep the cluster's state in the etcd with these members.")
 @click.option(
-    "--etcd-port", type=PORT, default=2379, metavar="PORT", help="The etcd members' port for clients (2379)."
+    "--etcd", metavar="HOSTS", help="Keep the cluster's state in the etcd cluster that has these members."
+)
+@click.option(
+    "--etcd-port",
+    type=PORT,
+    default=2379,
+    metavar="PORT",
+    help="The client port of the etcd members (default: 2379).",
 )
 @click.option(
     "--force",
@@ -66,8 +72,8 @@ def write_command(
 ) -> None:
     """Write the cluster file, DIR/cluster.json, with the nodes HOSTS.
 
-    Without HOSTS, --slurm or --partition, it lists all nodes that `cluster issue` has issued files for. An
-    existing file keeps the values that you don't give.
+    Without HOSTS, --slurm or --partition, the file lists all nodes that `cluster issue` has issued files for.
+    An existing file keeps the values that you don't give.
 
     \b
     cw-snapshot cluster write --spares 'gpu[127-128]'

@@ -28,7 +28,7 @@ def script(shell: str) -> str:
 def completion_command(as_json: bool, shell: str) -> None:
     """Print the script that completes commands, options, jobs and snapshots in a shell.
 
-    Completion reads only local files, and gives up after 2 s. Completing jobs needs a root shell. Snapshots'
+    Completion reads only local files, and gives up after 2 s. Completing jobs needs a root shell. Snapshot
     names, and snapshots in S3, come from this machine's last 200 operations, and may have been deleted since.
 
     The packages install the script. Otherwise add one of these lines to your shell's startup file:

@@ -76,16 +76,17 @@ def print_parts(parts: Mapping[str, list[Finding]], titles: Mapping[str, str]) -
 def doctor_command(context: CommandContext, fix: bool) -> int:
     """Check this machine, the configured repository and cluster, and find leftovers of dead operations.
 
-    It tests the repository's store with a small object, which it deletes again.
+    doctor tests the storage of the repository by writing a small object and deleting it again.
 
     For each node of the cluster, doctor checks the name, certificate, version and clock, and the ports to
-    other nodes. It also checks that all nodes reach the same repository, and that enough witnesses renew
-    each job's lease. It recommends a size for the nodes' caches.
+    other nodes. It also checks that all nodes reach the same repository, and that enough witnesses renew each
+    job's lease. It recommends a size for the node caches.
 
-    Under Slurm, it says which of Slurm's settings cost unchanged jobs which protection, and what each fix
-    changes for other jobs.
+    Under Slurm, doctor reports which Slurm settings reduce the protection of unchanged jobs, which protection
+    is lost, and what each fix changes for other jobs.
 
-    On a node with GPUs, it reports those, the driver, the RDMA devices and the stored verdict of `gpu-check`.
+    On a node with GPUs, doctor reports the GPUs, the driver, the RDMA devices and the stored verdict of
+    `gpu-check`.
 
     Without root, doctor runs the checks that need no root, and says whether an agent serves ordinary users.
 

@@ -50,18 +50,18 @@ def parse_run_for(text: str, option: str = "--for") -> timedelta:
     "--same-step",
     is_flag=True,
     help=(
-        "Also simulate a node's death: kill the drill's last tree, and check that a recovery would go "
-        "on at the same step."
+        "Also simulate a node failure: kill the last process tree of the drill, and check that a recovery "
+        "would resume at the same step."
     ),
 )
 @click.argument("snapshot", metavar="SNAP")
 def drill_command(
     context: CommandContext, run_for: str, gap: str | None, same_step: bool, snapshot: str
 ) -> None:
-    """Restore SNAP in isolation, let it run for a while, check every rank, and throw it away.
+    """Restore SNAP in isolation, let it run for a while, check every rank, and discard the restored job.
 
-    The original job may keep running. The drill has no network and its own shared memory. Its writes go to
-    memory and are discarded. It needs as much memory and CPU as the job.
+    The original job may keep running. The drill has no network access, and has its own shared memory. Its
+    writes go to memory and are discarded. It needs as much memory and CPU as the job.
 
     \b
     cw-snapshot drill latest:llama

@@ -48,13 +48,14 @@ class NothingMeasuredError(CwError):
     "--example",
     type=click.Choice(EXAMPLE_NAMES),
     help=(
-        "Use this built-in set of inputs (fleet). The sets other than fleet reproduce published comparisons."
+        "Use this built-in set of inputs (default: fleet). The sets other than fleet reproduce published "
+        "comparisons."
     ),
 )
 @click.option(
     "--measured",
     metavar="JOBS",
-    help="Take inputs from the recoveries and mirrors of these jobs, such as 'llama-*'. Needs root.",
+    help="Derive inputs from the recoveries and mirrors of these jobs, such as 'llama-*'. Needs root.",
 )
 @click.option("--print-inputs", is_flag=True, help="Only print the inputs, as a file to edit.")
 @click.argument("file", type=GivenPath(), required=False)
@@ -63,7 +64,7 @@ def goodput_command(
 ) -> None:
     """Simulate what failures cost a fleet with snapshots, same-step, migration or the job's own checkpoints.
 
-    FILE holds the inputs (docs/guides/goodput.md). They have priority over measured inputs. The command needs
+    FILE holds the inputs (docs/guides/goodput.md). Values in FILE override measured inputs. The command needs
     no policy or repository.
 
     \b

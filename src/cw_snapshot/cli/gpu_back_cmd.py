@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.take import gpu_rescue
     ExitCode.HARMED,
     meanings={
         ExitCode.OK: "all of the job's CUDA processes are running",
-        ExitCode.REFUSED: "a take or its helper is still running",
+        ExitCode.REFUSED: "the `take` command or its helper is still running",
         ExitCode.ABORTED: "interrupted; work already started continues without this command",
         ExitCode.HARMED: "the GPU memory of a process could not be restored",
     },
@@ -32,10 +32,10 @@ from cw_snapshot.snapshot.take import gpu_rescue
 @click.option("--pid", type=click.IntRange(min=1), help="Act on this process and its descendants.")
 @click.argument("job", required=False)
 def gpu_back_command(context: CommandContext, pid: int | None, job: str | None) -> None:
-    """Resume JOB with its GPU memory after a take left it stopped or waiting for its GPUs.
+    """Resume JOB with its GPU memory after a snapshot left the job stopped or waiting for its GPUs.
 
-    You need this only if both the take and its helper `cw-gpu` were killed; otherwise the helper resumes the
-    job. For a multi-node job, run this command on each node with --pid.
+    You need this command only if both the `take` command and its helper `cw-gpu` were killed; otherwise the
+    helper resumes the job. For a multi-node job, run this command on each node with --pid.
 
     \b
     cw-snapshot gpu-back llama

@@ -31,8 +31,8 @@ _NAMED_NODES = 8
 ARCHIVE_NAME = "gpu-check-%Y%m%dT%H%M%SZ.tar.gz"
 _MEANINGS = {
     ExitCode.OK: "all chosen steps ran and passed",
-    ExitCode.REFUSED: "there is no nvidia-smi, the file of --output exists, or a verdict was not stored",
-    ExitCode.ABORTED: "interrupted; the archive has the steps so far",
+    ExitCode.REFUSED: "there is no nvidia-smi, the --output file exists, or a verdict was not stored",
+    ExitCode.ABORTED: "interrupted; the archive has the steps that have run so far",
     ExitCode.WARNINGS: "no step has failed, but some were skipped",
     ExitCode.FAILURES: "a step has failed",
 }
@@ -51,43 +51,58 @@ def _existing(option: str, path: Path | None) -> Path | None:
     type=click.Choice(GROUPS),
     multiple=True,
     metavar="GROUP",
-    help=f"Only this group of steps; may be repeated: {', '.join(GROUPS)}.",
+    help=f"Run only this group of steps; may be repeated: {', '.join(GROUPS)}.",
 )
 @click.option(
     "--python",
     metavar="PROGRAM",
-    help="The Python of your jobs, from 3.9 on. Its torch, NCCL and wandb are used if it has them (python3).",
+    help="The Python that your jobs use, 3.9 or newer (default: python3). Its torch, NCCL and wandb are "
+    "used if they are installed.",
 )
-@click.option("--nccl", type=GivenPath(), help="libnccl.so.2 (that Python's, or the system's).")
+@click.option(
+    "--nccl",
+    type=GivenPath(),
+    help="The path of libnccl.so.2 (default: the library of --python, or the system library).",
+)
 @click.option(
     "--libcuda",
     type=GivenPath(),
-    help="The folder with a container image's libcuda (/usr/local/cuda/compat).",
+    help="The folder with a container image's libcuda (default: /usr/local/cuda/compat).",
 )
 @click.option(
     "--nodes",
     type=NodeNames(),
-    help="Also check these nodes, with a --work folder that they share. With --store: where to store.",
+    help="Also check these nodes, with a --work folder that they share. With --store: the nodes on which to "
+    "store the verdict.",
 )
-@click.option("--work", type=GivenPath(), help="The folder for temporary snapshots (/var/tmp).")
+@click.option("--work", type=GivenPath(), help="The folder for temporary snapshots (default: /var/tmp).")
 @click.option(
-    "--limit", type=parse_seconds, metavar="DURATION", default="3m", help="The time limit for each step (3m)."
+    "--limit",
+    type=parse_seconds,
+    metavar="DURATION",
+    default="3m",
+    help="The time limit for each step (default: 3m).",
 )
 @click.option(
     "--cycles",
     type=click.IntRange(min=1),
     default=CYCLES,
-    help=f"How often the group keep takes one job ({CYCLES}). Each take has the time of --limit.",
+    help=f"How many times the group `keep` snapshots one job (default: {CYCLES}). --limit applies to each "
+    "snapshot.",
 )
-@click.option("--archive", type=GivenPath(), help="The file for verdicts and logs (gpu-check-TIME.tar.gz).")
-@click.option("--output", metavar="PAGE", help="Also write the verdict as a page, to this file or folder.")
+@click.option(
+    "--archive", type=GivenPath(), help="The file for verdicts and logs (default: gpu-check-TIME.tar.gz)."
+)
+@click.option(
+    "--output", metavar="PAGE", help="Also write the verdict as a web page, to this file or folder."
+)
 @click.option("--force", is_flag=True, help="Replace the page or archive if it exists.")
 @click.option(
     "--store",
     type=GivenPath(),
     metavar="ARCHIVE",
-    help="Run no steps, but store the verdict of an earlier check on this node, or else on --nodes. "
-    "`run --gpu` then chooses the faster ways that have passed.",
+    help="Run no steps, but store the verdict of an earlier check on this node, or on --nodes if given. "
+    "`run --gpu` then chooses the faster methods that have passed.",
 )
 def gpu_check_command(
     context: CommandContext,
@@ -104,10 +119,10 @@ def gpu_check_command(
     force: bool,
     store: Path | None,
 ) -> int:
-    """Find out which GPU jobs can be taken and restored on this machine, and how fast.
+    """Find out which GPU jobs can be snapshotted and restored on this machine, and how fast.
 
-    It takes, kills and restores jobs of its own, prints a verdict, and writes an archive with the logs. It
-    needs idle GPUs and no network. Drain the node first: a driver that fails may hang the node.
+    The check snapshots, kills and restores its own test jobs, prints a verdict, and writes an archive with
+    the logs. It needs idle GPUs and no network. Drain the node first: a driver that fails may hang the node.
 
     \b
     cw-snapshot gpu-check --python /opt/env/bin/python --output verdict.html

@@ -24,7 +24,7 @@ _NAMESPACE = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
     ExitCode.UNREACHABLE,
     meanings={ExitCode.UNREACHABLE: "with --join, the API server did not list the agents"},
 )
-@click.option("--service", required=True, metavar="NAMESPACE/NAME", help="The Service of the agents' pods.")
+@click.option("--service", required=True, metavar="NAMESPACE/NAME", help="The Service of the agent pods.")
 @click.option("--join", metavar="NODE", help="Issue this node's certificates, write the file once, and exit.")
 @renamed_option(
     "--authority-dir",
@@ -39,10 +39,10 @@ _NAMESPACE = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 def kubernetes_peers_command(
     service: str, join: str | None, authority: Path | None, store: str | None, folder: Path
 ) -> None:
-    """Keep FOLDER/cluster.json in step with the agents' pods, until SIGTERM.
+    """Keep FOLDER/cluster.json in sync with the agent pods, until SIGTERM.
 
-    The DaemonSet in deploy/kubernetes runs this command before and beside each agent. The log goes to stderr;
-    --json has no effect.
+    The DaemonSet in deploy/kubernetes runs this command before each agent starts, and alongside the agent.
+    The log goes to stderr; --json has no effect.
 
     \b
     cw-snapshot kubernetes-peers --service cw-snapshot/agents /run/peers

@@ -22,19 +22,20 @@ from cw_snapshot.cli.base.path_option import GivenPath
     required=True,
     type=click.IntRange(1),
     metavar="N",
-    help="Add this to each pod's grace period.",
+    help="Add this many seconds to the grace period of each pod.",
 )
 @click.option(
     "--steering-dir",
     type=GivenPath(),
     metavar="DIR",
-    help="Steer the pods of saved jobs by the ConfigMap that is mounted here.",
+    help="Steer the pods of saved jobs to nodes that can restore them, using the ConfigMap that is mounted "
+    "here.",
 )
 @click.argument("folder", type=GivenPath())
 def kubernetes_webhook_command(port: int, save_seconds: int, steering_dir: Path | None, folder: Path) -> None:
-    """Put new pods behind cw-standby, as an admission webhook with FOLDER/tls.crt and FOLDER/tls.key.
+    """Wrap new pods in cw-standby, as an admission webhook that uses FOLDER/tls.crt and FOLDER/tls.key.
 
-    The chart runs this command, until SIGTERM. It refuses no pod. --json has no effect.
+    The chart runs this command, until SIGTERM. The webhook never rejects a pod. --json has no effect.
 
     \b
     cw-snapshot kubernetes-webhook --port 10250 --save-seconds 300 /certificate

@@ -61,22 +61,24 @@ def lab_command() -> None:
     formerly="--nodes",
     default=2,
     show_default=True,
-    help="How many nodes: n1, n2, …",
+    help="The number of nodes: n1, n2, …",
 )
 @renamed_option(
     "--nic-count",
     "nics",
     formerly="--nics",
     default=2,
-    help="NICs of each node: eth0, eth1, … (2; 1 with --leaves).",
+    help="The number of NICs on each node: eth0, eth1, … (default: 2, or 1 with --leaves).",
 )
-@click.option("--leaves", default=0, help="Join the nodes by this many leaf routers: leaf1, leaf2, …")
-@click.option("--spines", default=0, help="Join the leaves by this many spines, with ECMP: spine1, spine2, …")
+@click.option("--leaves", default=0, help="Connect the nodes through this many leaf routers: leaf1, leaf2, …")
+@click.option(
+    "--spines", default=0, help="Connect the leaves through this many spines, with ECMP: spine1, spine2, …"
+)
 @click.option("--etcd", is_flag=True, help="Keep the cluster's state in a real etcd: etcd1, etcd2, etcd3.")
 def up_command(
     context: CommandContext, name: str, nodes: int, nics: int, leaves: int, spines: int, etcd: bool
 ) -> None:
-    """Create a lab. Does nothing if it is already up with the same shape.
+    """Create a lab. Does nothing if the lab is already up with the same topology.
 
     \b
     cw-snapshot lab up --node-count 4 --nic-count 2
@@ -97,7 +99,7 @@ def up_command(
 
 @command("status", ExitCode.NOT_FOUND)
 @settings_options()
-@click.option("--lab", "name", help="Only this lab.")
+@click.option("--lab", "name", help="Show only this lab.")
 def status_command(context: CommandContext, name: str | None) -> None:
     """Show the labs, their nodes and the state of their links.
 
@@ -121,7 +123,7 @@ def status_command(context: CommandContext, name: str | None) -> None:
 @settings_options()
 @_lab_option
 def down_command(context: CommandContext, name: str) -> None:
-    """Kill everything that runs in a lab, and remove it.
+    """Kill everything that runs in a lab, and remove the lab.
 
     \b
     cw-snapshot lab down
@@ -161,7 +163,8 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
 def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic: str) -> None:
     """Cut the link of one NIC, as if its cable were pulled.
 
-    NODE and NIC may also be a leaf and a spine. Their link's routes are then withdrawn, except with --silent.
+    NODE and NIC may also be a leaf and a spine. The routes over their link are then withdrawn, except with
+    --silent.
 
     \b
     cw-snapshot lab cut n1 eth0
@@ -237,7 +240,7 @@ def degrade_command(
     """Add loss or delay to one direction of one link of a leaf-spine lab, in place of its earlier faults.
 
     FROM and TO are a leaf and a spine, or a leaf and one of its nodes (n1, or n1:eth1). A link with a queue
-    carries 50 Mbit/s. `lab reconnect FROM TO` repairs it.
+    carries 50 Mbit/s. `lab reconnect FROM TO` repairs the link.
 
     \b
     cw-snapshot lab degrade spine2 leaf1 --loss 1%
@@ -278,8 +281,8 @@ def degrade_command(
 def kill_command(context: CommandContext, name: str, unconfirmed: bool, node: str) -> None:
     """Simulate a power loss: cut a node's links, kill its processes, and erase its cache.
 
-    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. The member's data
-    stays.
+    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. The member's data is
+    kept.
 
     \b
     cw-snapshot lab kill n2
@@ -329,7 +332,7 @@ def drain_command(context: CommandContext, name: str, reason: str, node: str) ->
 @_lab_option
 @click.argument("node")
 def isolate_command(context: CommandContext, name: str, node: str) -> None:
-    """Silence all links of a node, its agent's too. Its processes keep running.
+    """Silence all links of a node, including the link of its agent. The node's processes keep running.
 
     NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. The member is silenced
     with SIGSTOP.
@@ -345,7 +348,7 @@ def isolate_command(context: CommandContext, name: str, node: str) -> None:
 @_lab_option
 @click.argument("node")
 def rejoin_command(context: CommandContext, name: str, node: str) -> None:
-    """Reconnect an isolated node, or member of the lab's etcd.
+    """Reconnect an isolated node, or an isolated member of the lab's etcd.
 
     \b
     cw-snapshot lab rejoin n2

@@ -81,7 +81,7 @@ _TEST_OPTIONS = ("nodes", "nics", "within", "factor")
     type=parse_seconds,
     metavar="DURATION",
     default="60s",
-    help="How far to look back for a slow rank, node or link (60s).",
+    help="How far to look back for a slow rank, node or link (default: 60s).",
 )
 @click.option("--plugin", is_flag=True, hidden=True)
 @click.option("--profiler", is_flag=True, hidden=True)
@@ -100,7 +100,7 @@ def links_command(
 ) -> int:
     """Show the network links of JOB, and the rank, node or link that slows the job down.
 
-    JOB must use our net plugin for NCCL, our profiler plugin, or both (docs/guides/fabric.md).
+    JOB must use cw-snapshot's net plugin for NCCL, its profiler plugin, or both (docs/guides/fabric.md).
     `network test` tests links without a job. After `network probe --always`, the output ends with the
     network's faulty link, or says that the network is clear.
 

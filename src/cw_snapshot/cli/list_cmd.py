@@ -134,11 +134,11 @@ def list_command(context: CommandContext, job: str | None) -> int:
     """List all snapshots in the repository, or only those of JOB, oldest first.
 
     A snapshot marked as bad is damaged or failed to restore; `latest:JOB` skips it. A snapshot marked as
-    recoverable is not durable: it is in the nodes' caches, and only a recovery or a job that its scheduler
-    starts again can use it.
+    recoverable is not durable: it is in the node caches, and can be used only for a recovery or when the
+    scheduler restarts the job.
 
-    Checkpoints and versions of weights follow in a table of their own. Their name serves as JOB and their id
-    as SNAP, here and in `show`, `verify`, `rm`, `pin`, `repo prune` and `repo copy`.
+    Checkpoints and versions of weights follow in a separate table. Their name serves as JOB and their id as
+    SNAP, here and in `show`, `verify`, `rm`, `pin`, `repo prune` and `repo copy`.
 
     \b
     cw-snapshot list llama

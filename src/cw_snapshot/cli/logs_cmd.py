@@ -31,10 +31,14 @@ _POLL = timedelta(milliseconds=200)
     meanings={ExitCode.ABORTED: "interrupted (the job keeps running), or a node does not answer"},
 )
 @settings_options("cluster")
-@click.option("--follow", "-f", "following", is_flag=True, help="Follow the output until the job ends.")
+@click.option("--follow", "-f", "following", is_flag=True, help="Follow the output until the job exits.")
 @click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Begin with the last N lines.")
 @click.option(
-    "--node", "nodes", multiple=True, metavar="NODE", help="Only the output from this node; may be repeated."
+    "--node",
+    "nodes",
+    multiple=True,
+    metavar="NODE",
+    help="Show only the output from this node; may be repeated.",
 )
 @click.argument("job")
 def logs_command(
@@ -43,7 +47,7 @@ def logs_command(
     """Print the stdout and stderr of JOB.
 
     For a job on several nodes, each line starts with its node's name. With -f, lines appear as they arrive;
-    otherwise node by node.
+    otherwise they are printed node by node.
 
     \b
     cw-snapshot logs llama --tail 20 -f

@@ -21,9 +21,9 @@ SECTIONS = {
         "resume-or-run": "resume a job from its snapshot, or else start it",
         "ps": "list jobs",
         "logs": "show a job's output",
-        "wait": "wait for a job, take or restore to end",
+        "wait": "wait for a job, snapshot or restore to finish",
         "stop": "stop a job",
-        "rm-job": "remove ended jobs and their logs",
+        "rm-job": "remove jobs that have ended, and their logs",
     },
     "Snapshots": {
         "take": "take a snapshot of a running job",
@@ -40,9 +40,9 @@ SECTIONS = {
         "policy": "heal jobs when nodes fail; take snapshots on a schedule",
         "migrate": "migrate a running job's ranks to other nodes",
         "settle": "finish an interrupted migration",
-        "recover": "bring a job back after a node has died",
+        "recover": "recover a job after a node failure",
         "links": "show a job's network links and slow ranks",
-        "network": "probe the network and name faulty links; test bandwidth",
+        "network": "probe the network to find faulty links; test bandwidth",
         "goodput": "simulate what failures cost a fleet",
         "cluster": "set up a cluster, show its state, and drain nodes",
         "agent": "run this node's daemon",
@@ -53,19 +53,19 @@ SECTIONS = {
     },
     "Repository": {
         "repo": "create and maintain repositories",
-        "checkpoint": "export and import a training's checkpoints",
+        "checkpoint": "export and import training checkpoints",
         "weights": "give replicas the weights that a trainer publishes",
     },
     "Operations": {
-        "status": "list takes, restores and migrations",
-        "abort": "abort a running take, restore or migration",
-        "gpu-back": "give a job its GPUs back after a killed take",
+        "status": "list snapshot, restore and migration operations",
+        "abort": "abort a running snapshot, restore or migration",
+        "gpu-back": "give a job its GPUs back after `take` was killed",
         "status-page": "write `cluster status` as a web page, with history",
         "report": "bundle an operation's diagnostics for a bug report",
     },
     "Setup": {
         "doctor": "check this machine, its repository and its cluster",
-        "settings": "print the settings in force, and where each comes from",
+        "settings": "print the effective settings, and where each comes from",
         "gpu-check": "find out what works on this machine's GPUs",
         "setup-criu": "install criu after `pip install`",
         "completion": "print a shell's completion script",
@@ -126,17 +126,17 @@ def main() -> None:
 
     \b
     cw-snapshot repo init                       # create a repository, once
-    cw-snapshot doctor                          # check the set-up
+    cw-snapshot doctor                          # check the setup
     cw-snapshot run --job-id demo -- python3 train.py            # start a job
     cw-snapshot resume-or-run --job-id demo -- python3 train.py  # or resume it
     cw-snapshot ps                              # list jobs
     cw-snapshot logs demo                       # show a job's output
-    cw-snapshot take demo --stop                # save the job, and end it
-    cw-snapshot restore demo                    # go on at the same step
-    cw-snapshot policy run policy.yaml          # take on a schedule, and heal
+    cw-snapshot take demo --stop                # snapshot and stop the job
+    cw-snapshot restore demo                    # resume at the same step
+    cw-snapshot policy run policy.yaml          # schedule snapshots, heal jobs
     cw-snapshot cluster status                  # show what is down or at risk
 
-    The job needs no changes. A take pauses the job for milliseconds, or for seconds if the job uses GPUs.
+    The job needs no changes. A snapshot pauses the job for milliseconds, or for seconds if the job uses GPUs.
     """
 
 

@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     ExitCode.HARMED,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.REFUSED: "refused; the job runs where it was",
-        ExitCode.ABORTED: "aborted; the job runs where it was",
+        ExitCode.REFUSED: "refused; the job keeps running on its original nodes",
+        ExitCode.ABORTED: "aborted; the job keeps running on its original nodes",
         ExitCode.NOT_FOUND: "no such job or node",
-        ExitCode.HARMED: "the job waits for a node, or may be harmed; the message says what to do",
+        ExitCode.HARMED: "the job is waiting for a node, or may be harmed; the message says what to do",
     },
 )
 @settings_options("max_pause", "trust", "repository", "cluster")
@@ -49,30 +49,34 @@ if TYPE_CHECKING:
     metavar="C,D",
     help="The destinations: one node for each node of --from. Default: spares, as for `recover`.",
 )
-@click.option("--if-idle", is_flag=True, help="Refuse a node of --to that runs another job.")
+@click.option("--if-idle", is_flag=True, help="Refuse if a node in --to is running another job.")
 @click.option(
     "--interface",
     "interfaces",
     multiple=True,
     metavar="NAME",
     help=(
-        "A network interface that sends the memory; repeatable. Default: all interfaces that both nodes have."
+        "A network interface that sends the memory; may be repeated. Default: all interfaces that both "
+        "nodes have."
     ),
 )
 @plan_option("Only check the nodes and predict the pause.")
 @click.option("--force", is_flag=True, help="Try despite findings about the job, or a long predicted pause.")
 @click.option(
-    "--or-restart", is_flag=True, help="If the migration is refused, stop the job with a take and restore it."
+    "--or-restart",
+    is_flag=True,
+    help="If the migration is refused, snapshot the job, stop it, and restore it.",
 )
 @click.option(
     "--gpu",
     is_flag=True,
-    help="The job may use GPUs. Not needed if it was started with `--gpu` by this release.",
+    help="The job may use GPUs. Not needed if the job was started with `--gpu` by this release.",
 )
 @click.option(
     "--live-gpu",
     is_flag=True,
-    help="With --or-restart, a job on GPUs is taken and restored. This tries a live migration first.",
+    help="With --or-restart: try a live migration first. Without this option, a GPU job is snapshotted and "
+    "restored.",
 )
 @click.option(
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that the job has left."
@@ -98,7 +102,7 @@ def migrate_command(
 ) -> None:
     """Migrate all ranks of JOB off some nodes. The job continues at the same step after a short pause.
 
-    Memory is copied while the job runs; only what has changed since then is sent in the pause. The other
+    Memory is copied while the job runs; only what has changed since then is sent during the pause. The other
     ranks keep their processes and connections. No repository is needed.
 
     Without --to, or with --or-restart or --drain, the job's scheduler is asked for the new nodes and told

@@ -20,27 +20,29 @@ if TYPE_CHECKING:
 _MEANINGS = {
     ExitCode.OK: "everything was checked, and is fine",
     ExitCode.REFUSED: (
-        "the audit does not fit into --within, no chosen NICs are connected, or the file of --output exists"
+        "the audit does not fit into --within, no chosen NICs are connected, or the --output file exists"
     ),
     ExitCode.NOT_FOUND: "no such node",
     ExitCode.WARNINGS: "there are warnings, or something could not be checked",
-    ExitCode.FAILURES: "a check has failed, such as for a faulty link or a silent agent",
+    ExitCode.FAILURES: "a check has failed, for example because of a faulty link or a silent agent",
 }
 
 
 @command("audit", *(code for code in _MEANINGS if code is not ExitCode.OK), meanings=_MEANINGS)
 @settings_options("repository", "cluster")
-@click.option("--nodes", type=NodeNames(), help="The nodes to audit (all of the cluster).")
-@click.option("--nics", metavar="NAMES", default=NICS, help=f"The NICs to test, in NCCL's syntax ({NICS}).")
+@click.option("--nodes", type=NodeNames(), help="The nodes to audit (default: all nodes of the cluster).")
+@click.option(
+    "--nics", metavar="NAMES", default=NICS, help=f"The NICs to test, in NCCL's syntax (default: {NICS})."
+)
 @dscp_option
 @click.option(
     "--within",
     type=parse_seconds,
     metavar="DURATION",
     default="5m",
-    help="The most time that the audit may take (5m).",
+    help="The time limit for the audit (default: 5m).",
 )
-@click.option("--output", metavar="PAGE", help="Also write the report as a page, to this file or folder.")
+@click.option("--output", metavar="PAGE", help="Also write the report as a web page, to this file or folder.")
 @click.option("--force", is_flag=True, help="Replace the page if it exists.")
 def audit_command(
     context: CommandContext,
@@ -51,11 +53,11 @@ def audit_command(
     output: str | None,
     force: bool,
 ) -> int:
-    """Check a cluster's machines and network before it is handed over, and make one report.
+    """Check a cluster's machines and network before it is handed over, and write one report.
 
-    It runs doctor's checks on every node, and compares the MTU, speed, driver and firmware of the NICs. Then
-    it probes the idle network, and tests the bandwidth between all pairs of NICs while the probes go on.
-    That saturates the links, so no job should run.
+    The audit runs the checks of `doctor` on every node, and compares the MTU, speed, driver and firmware of
+    the NICs. Then it probes the idle network, and tests the bandwidth between all pairs of NICs while the
+    probes continue. The bandwidth test saturates the links, so no job should be running.
 
     \b
     cw-snapshot network audit --nics eth --output audit.html

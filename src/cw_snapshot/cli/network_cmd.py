@@ -40,15 +40,25 @@ def link_test_options(*, hidden: bool) -> Callable[[Callable[..., Any]], Callabl
     option = partial(click.option, hidden=hidden)
     options = (
         option("--nodes", type=NodeNames(), help="The nodes to test; at least two."),
-        option("--nics", metavar="NAMES", default=NICS, help=f"The NICs to test, in NCCL's syntax ({NICS})."),
+        option(
+            "--nics",
+            metavar="NAMES",
+            default=NICS,
+            help=f"The NICs to test, in NCCL's syntax (default: {NICS}).",
+        ),
         option(
             "--within",
             type=parse_seconds,
             metavar="DURATION",
             default="60s",
-            help="The most time that the test may take (60s).",
+            help="The time limit for the test (default: 60s).",
         ),
-        option("--factor", metavar="N", default=2.0, help="Report links N times slower than the others (2)."),
+        option(
+            "--factor",
+            metavar="N",
+            default=2.0,
+            help="Report links that are N times slower than the others (default: 2).",
+        ),
     )
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -84,15 +94,17 @@ def test_command(context: CommandContext, **options: Any) -> int:
 @command("plugin-path")
 @settings_options()
 @click.option("--profiler", is_flag=True, help="Print the profiler plugin's path, for NCCL_PROFILER_PLUGIN.")
-@click.option("--rccl", is_flag=True, help="Print the path of the copy that has RCCL's name for it.")
+@click.option(
+    "--rccl", is_flag=True, help="Print the path of the copy that has the file name that RCCL expects."
+)
 def plugin_path_command(context: CommandContext, profiler: bool, rccl: bool) -> None:
     """Print the path of the net plugin, for NCCL_NET_PLUGIN.
 
     \b
     export NCCL_NET_PLUGIN=$(cw-snapshot network plugin-path)
 
-    For an NCCL that takes no path, add the file's folder to LD_LIBRARY_PATH and set NCCL_NET_PLUGIN=cwsnap.
-    Containers find the plugin in the folder of cw-standby.
+    If your NCCL does not accept a path, add the plugin's folder to LD_LIBRARY_PATH and set
+    NCCL_NET_PLUGIN=cwsnap. Containers find the plugin in the folder of cw-standby.
     """
     if profiler and rccl:
         raise UsageError(what="give one of --profiler and --rccl")

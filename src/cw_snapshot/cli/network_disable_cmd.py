@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _POLL_SECONDS = 0.2
 _MEANINGS = {
-    ExitCode.REFUSED: "the node's agent or kernel is too old",
+    ExitCode.REFUSED: "the agent or kernel of the node is too old",
     ExitCode.ABORTED: "the agent does not answer",
     ExitCode.NOT_FOUND: "no such node or NIC",
 }
@@ -43,7 +43,9 @@ _CAUSES = {
         "stall while the link is down"
     ),
 }
-_node_option = click.option("--node", metavar="NAME", help="The NIC's node in the cluster (this machine).")
+_node_option = click.option(
+    "--node", metavar="NAME", help="The cluster node that has the NIC (default: this machine)."
+)
 
 
 @command(
@@ -53,7 +55,7 @@ _node_option = click.option("--node", metavar="NAME", help="The NIC's node in th
     meanings={
         **_MEANINGS,
         ExitCode.OK: "no job uses the NIC any more",
-        ExitCode.WARNINGS: "the NIC is disabled, but the processes named still use it",
+        ExitCode.WARNINGS: "the NIC is disabled, but the listed processes still use it",
     },
 )
 @settings_options("cluster")
@@ -63,15 +65,15 @@ _node_option = click.option("--node", metavar="NAME", help="The NIC's node in th
     type=parse_seconds,
     metavar="DURATION",
     default="10s",
-    help="How long to wait for connections to leave the NIC (10s).",
+    help="How long to wait for connections to leave the NIC (default: 10s).",
 )
 @click.argument("nic")
 def disable_command(context: CommandContext, node: str | None, within: float, nic: str) -> int:
     """Move the net plugin's traffic off NIC, for all jobs of a node, and wait until the NIC is unused.
 
     NIC is an RDMA port (mlx5_0, mlx5_0:2) or a network interface (eth1). Nothing is lost: a connection
-    without another working NIC stays on NIC, and the output names its process. The NIC is out of use, also
-    for jobs that start later, until `network enable` or a reboot.
+    without another working NIC stays on NIC, and the output names its process. The NIC stays disabled,
+    including for jobs that start later, until `network enable` or a reboot.
 
     \b
     cw-snapshot network disable mlx5_0 --node n1

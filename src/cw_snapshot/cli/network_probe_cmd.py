@@ -42,7 +42,8 @@ dscp_option = click.option(
     "--dscp",
     type=click.IntRange(0, 63),
     metavar="N",
-    help="The job's DSCP, so that probes share the job's switch queues (a quarter of NCCL_IB_TC, or 0).",
+    help="The DSCP of the job, so that probes use the same switch queues as the job (default: a quarter of "
+    "NCCL_IB_TC, or 0).",
 )
 
 
@@ -62,9 +63,14 @@ def choose_dscp(given: int | None) -> int:
 
 @command("probe", *(code for code in _MEANINGS if code is not ExitCode.OK), meanings=_MEANINGS)
 @settings_options("cluster")
-@click.option("--nodes", type=NodeNames(), help="The nodes to probe between (all of the cluster).")
 @click.option(
-    "--nics", metavar="NAMES", default=NICS, help=f"The NICs to probe, in NCCL's syntax (all but {NICS[1:]})."
+    "--nodes", type=NodeNames(), help="The nodes to probe between (default: all nodes of the cluster)."
+)
+@click.option(
+    "--nics",
+    metavar="NAMES",
+    default=NICS,
+    help=f"The NICs to probe, in NCCL's syntax (default: all but {NICS[1:]}).",
 )
 @click.option(
     "--for",
@@ -72,11 +78,11 @@ def choose_dscp(given: int | None) -> int:
     type=parse_seconds,
     metavar="DURATION",
     default="30s",
-    help="How long to probe, 3s to 1h (30s).",
+    help="How long to probe, 3s to 1h (default: 30s).",
 )
 @dscp_option
 @click.option("--always", is_flag=True, help="Tell the agents to probe continuously, and return at once.")
-@click.option("--off", is_flag=True, help="Tell all agents to stop the probing that --always began.")
+@click.option("--off", is_flag=True, help="Tell all agents to stop the probing that --always started.")
 def probe_command(
     context: CommandContext,
     nodes: list[str] | None,
@@ -86,13 +92,14 @@ def probe_command(
     always: bool,
     off: bool,
 ) -> int:
-    """Send small probes between the nodes' NICs, and name the link that loses or delays them.
+    """Send small probes between the nodes' NICs, and identify the link that loses or delays them.
 
     The verdict is a faulty link with its evidence, "unsure" with the candidates, or "clear" with the links
-    seen and a bound on their loss. Probes take under 1 Mbit/s of a NIC with an MTU of 1500, so jobs can run
-    meanwhile. Agents in Kubernetes pods see only the pods' network.
+    seen and a bound on their loss. Probes use less than 1 Mbit/s on a NIC with an MTU of 1500, so jobs can
+    run at the same time. Agents in Kubernetes pods see only the pods' network.
 
-    With --always, `links JOB`, the status page, and a policy runner and its metrics use the verdict.
+    With --always, the verdict is used by `links JOB`, by the status page, and by the policy runner and its
+    metrics.
 
     \b
     cw-snapshot network probe --nodes n1,n2,n3,n4 --nics eth --for 30s

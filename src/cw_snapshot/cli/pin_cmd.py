@@ -15,7 +15,7 @@ from cw_snapshot.errors import ExitCode
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.REFUSED: "another command is deleting it"},
+    meanings={ExitCode.REFUSED: "another command is deleting the snapshot"},
 )
 @settings_options("repository")
 @click.argument("snapshots", nargs=-1, required=True, metavar="SNAP...")

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 @command("explain", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "cluster")
-@click.option("--job", "only", metavar="JOB", help="Only this job.")
+@click.option("--job", "only", metavar="JOB", help="Show only this job.")
 @click.option(
     "--plot",
     "picture",
@@ -56,11 +56,11 @@ def explain_command(
     """Show each running job's policy, its next ten runs, the interval that `optimal` chose and why, and which
     snapshots retention would keep or delete now.
 
-    A job that is down comes first, with what it waits for and the command that helps.
+    Jobs that are down are listed first, with what they are waiting for and a command to fix the problem.
 
-    With `optimal`, also shows when the job's own checkpoints would cost less than snapshots.
+    With `optimal`, the output also shows when the job's own checkpoints would cost less than snapshots.
 
-    Changes nothing and needs no runner.
+    This command changes nothing and needs no runner.
 
     \b
     cw-snapshot policy explain /etc/cw-snapshot/policy.yaml --job llama

@@ -46,7 +46,8 @@ if TYPE_CHECKING:
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     meanings={
-        ExitCode.OK: "stopped by SIGTERM or SIGINT; running takes were aborted and their jobs keep running",
+        ExitCode.OK: "stopped by SIGTERM or SIGINT; snapshots in progress were aborted and their jobs keep "
+        "running",
         ExitCode.REFUSED: "another runner is using this state directory",
     },
 )
@@ -55,7 +56,8 @@ if TYPE_CHECKING:
     "threads",
     "limit_memory",
     "cluster",
-    json_help="Print an error that ends the runner as one JSON document. Nothing else goes to stdout.",
+    json_help="If the runner exits with an error, print the error as one JSON document. Nothing else goes "
+    "to stdout.",
 )
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
 @click.option(
@@ -71,14 +73,14 @@ def run_command(
 ) -> None:
     """Take snapshots according to the policy FILE, until SIGTERM.
 
-    Where FILE says so, also recover jobs that lose a node, and migrate jobs off sick nodes.
+    If FILE enables it, also recover jobs that lose a node, and migrate jobs off unhealthy nodes.
 
     If the cluster has a cluster store, start a runner on several machines. Each runner serves the jobs of its
-    own machine. The runners elect one leader, which serves the jobs on several nodes and prunes.
+    own machine. The runners elect one leader, which serves the multi-node jobs and prunes the repository.
 
     The runner reloads FILE when it changes or on SIGHUP. If the new file has an error, the runner reports it
-    and keeps the previous policies. SIGUSR1 announces that this node will be preempted: it starts an
-    immediate take of every job whose policy has the on_signal trigger. The log goes to stderr.
+    and keeps the previous policies. SIGUSR1 announces that this node will be preempted: the runner
+    immediately snapshots every job whose policy has the on_signal trigger. The log goes to stderr.
 
     \b
     cw-snapshot policy run /etc/cw-snapshot/policy.yaml

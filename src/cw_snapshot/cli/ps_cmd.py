@@ -159,13 +159,14 @@ def _store_outage(store: ClusterJobStore, job_ids: list[str]) -> CwError | None:
 @settings_options("cluster")
 @click.option("--all", "-a", "everything", is_flag=True, help="Include jobs that have ended.")
 def ps_command(context: CommandContext, everything: bool) -> None:
-    """List the jobs of this node, and those that were started on nodes of a cluster.
+    """List the jobs on this node, and the jobs that were started on cluster nodes.
 
-    It shows only jobs. `cluster status` adds the nodes, the spares, and each job's work at risk.
+    This command shows only jobs. `cluster status` also shows the nodes, the spares, and how much work is at
+    risk in each job.
 
-    Warnings follow the table, on stderr. They come from the checks at each job's start and since. Another
-    warning says if a job's lease would end with the death of one more witness. A line for each GPU job says
-    what `--gpu` has chosen, and why.
+    Warnings follow the table, on stderr. They come from the checks that run when a job starts, and from later
+    checks. A warning also appears if a job would lose its lease when one more witness fails. A line for each
+    GPU job says what `--gpu` has chosen, and why.
     """
     store = context.store()
     cluster_store = store.cluster

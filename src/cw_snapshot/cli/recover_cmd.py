@@ -45,9 +45,9 @@ _STATES = {
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.OK: "the job runs again, or has lost nothing",
+        ExitCode.OK: "the job is running again, or has lost nothing",
         ExitCode.REFUSED: "a node is not proven dead, there is no spare, or the restore was refused",
-        ExitCode.ABORTED: "the restore failed or was interrupted; recover again",
+        ExitCode.ABORTED: "the restore failed or was interrupted; run `recover` again",
         ExitCode.NOT_FOUND: "no such job or node, or no snapshot",
     },
 )
@@ -60,7 +60,7 @@ _STATES = {
     metavar="A,B",
     help="Spares to choose from. Default: ask the scheduler.",
 )
-@click.option("--if-idle", is_flag=True, help="Skip the nodes of --spares that run another job.")
+@click.option("--if-idle", is_flag=True, help="Skip the nodes in --spares that are running another job.")
 @click.option(
     "--assume-dead",
     multiple=True,
@@ -73,7 +73,8 @@ _STATES = {
     multiple=True,
     callback=all_nodes,
     metavar="NODE",
-    help="This node answers but can't go on, as with a failed GPU: replace it. May be repeated.",
+    help="Replace this node, which answers but can't run the job, for example because a GPU has failed. May "
+    "be repeated.",
 )
 @click.option(
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that were replaced."
@@ -91,7 +92,8 @@ _STATES = {
     "--files",
     type=click.Choice(["rewind", "set-aside", "keep", "refuse"]),
     help="What to do with files that the job wrote to after the snapshot, as in `restore`. The default is "
-    "set-aside; with --same-step, rewind; for containers, the choice of their standbys.",
+    "set-aside, or rewind for a job that was run with --same-step. Containers default to the --files option "
+    "of their cw-standby.",
 )
 @click.option(
     "--step-pattern",
@@ -115,9 +117,9 @@ def recover_command(
 ) -> None:
     """Roll JOB back to its newest snapshot, with spares in place of its dead nodes.
 
-    A silent node counts as dead when the scheduler says that it is off, or when the job's lease has run out.
+    A silent node counts as dead when the scheduler says that it is off, or when the job's lease has expired.
     Until then nothing is changed. A job that was run with --same-step then skips ahead to the step at which
-    the node died. Any machine with the cluster file and the repository can run this.
+    the node died. Any machine with the cluster file and the repository can run this command.
 
     \b
     cw-snapshot recover llama --plan

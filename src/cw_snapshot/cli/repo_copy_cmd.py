@@ -198,8 +198,8 @@ class _CopyRun:
 )
 @click.option("--to-passphrase-file", type=_file, metavar="FILE", help="Passphrase file of the target.")
 @click.option("--to-key-file", type=_file, metavar="FILE", help="Key file of the target.")
-@click.option("--job", metavar="JOB", help="All snapshots of a job.")
-@click.option("--all", "every", is_flag=True, help="All snapshots.")
+@click.option("--job", metavar="JOB", help="Copy all snapshots of this job.")
+@click.option("--all", "every", is_flag=True, help="Copy all snapshots.")
 @click.argument("snapshots", nargs=-1, metavar="[SNAP]...")
 def copy_command(
     context: CommandContext,

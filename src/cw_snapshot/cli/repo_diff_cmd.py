@@ -99,9 +99,9 @@ def _print(first: Commit, second: Commit, diff: SnapshotDiff) -> None:
 def diff_command(context: CommandContext, secrets: bool, first: str, second: str) -> None:
     """Show what changed from the first SNAP to the second: processes, memory, mappings, files, environment.
 
-    Reads no memory: it compares pages by their chunks, of about 128 KiB to 1 MiB. Pages reported as equal are
-    equal, but some reported as changed may be equal too. Memory that forked processes share counts for each
-    of them. --json lists the added and removed mappings and variables.
+    The command reads no memory: it compares pages by their chunks, which hold about 128 KiB to 1 MiB. Pages
+    reported as equal are equal, but some reported as changed may be equal too. Memory that forked processes
+    share counts for each process. --json lists the added and removed mappings and variables.
 
     \b
     cw-snapshot repo diff before-upgrade latest:llama

@@ -29,7 +29,7 @@ from cw_snapshot.errors import ExitCode
     multiple=True,
     callback=all_nodes,
     metavar="NODE",
-    help="Only this node; may be repeated.",
+    help="Export only this node; may be repeated.",
 )
 @click.argument("snapshot", metavar="SNAP")
 @click.argument("folder", metavar="DIR", type=GivenPath())
@@ -37,8 +37,8 @@ def export_command(context: CommandContext, nodes: tuple[str, ...], snapshot: st
     """Write SNAP as plain criu images, which criu can restore by itself.
 
     Each node gets a folder DIR/NODE with images, a script `restore.sh` that restores them without
-    cw-snapshot, and a page RESTORE.md that says what must be there. All the job's memory is in the images,
-    uncompressed.
+    cw-snapshot, and a page RESTORE.md that lists what the restore requires. All the job's memory is in the
+    images, uncompressed.
 
     \b
     cw-snapshot repo export latest:llama /var/tmp/llama-images

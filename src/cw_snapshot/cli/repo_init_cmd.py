@@ -35,8 +35,9 @@ from cw_snapshot.errors import ExitCode, UsageError
 @click.option(
     "--large",
     is_flag=True,
-    help="For more than about 30 nodes that are taken regularly: prunes work folder by folder, also on the "
-    "agents, and large processes get large packs. All machines that use it need this release.",
+    help="Use this if more than about 30 nodes are snapshotted regularly: prunes work folder by folder and "
+    "can run on the agents, and large processes get large packs. All machines that use the repository need "
+    "this release.",
 )
 def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None, large: bool) -> None:
     """Create an empty repository. `take` never creates one.

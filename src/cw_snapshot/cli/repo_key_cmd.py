@@ -82,7 +82,7 @@ def add_command(
 ) -> None:
     """Add a key. Prompts for a passphrase unless you give a file.
 
-    A key file is any file of at least 32 random bytes; `head -c 32 /dev/urandom >FILE` makes one.
+    A key file is any file of at least 32 random bytes; `head -c 32 /dev/urandom >FILE` creates one.
 
     \b
     cw-snapshot repo key add --new-key-file new.key --label backup

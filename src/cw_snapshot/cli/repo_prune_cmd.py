@@ -32,17 +32,19 @@ if TYPE_CHECKING:
 _RULES = {
     "last": "the newest N snapshots",
     "hourly": "the newest snapshot of each of the last N hours that have a snapshot",
-    "daily": "the same for days",
-    "weekly": "the same for weeks",
-    "monthly": "the same for months",
-    "yearly": "the same for years",
+    "daily": "the newest snapshot of each of the last N days that have a snapshot",
+    "weekly": "the newest snapshot of each of the last N weeks that have a snapshot",
+    "monthly": "the newest snapshot of each of the last N months that have a snapshot",
+    "yearly": "the newest snapshot of each of the last N years that have a snapshot",
 }
 
 
 def _rule_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the retention options, from `--keep-last` to `--keep-within`."""
     function = click.option(
-        "--keep-within", metavar="DURATION", help="Keep snapshots at most 7d, 36h, ... older than the newest."
+        "--keep-within",
+        metavar="DURATION",
+        help="Keep all snapshots taken within this duration of the newest snapshot, such as 7d or 36h.",
     )(function)
     for name, what in reversed(_RULES.items()):
         function = click.option(
@@ -77,7 +79,7 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
 @command("prune", ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads", "cluster")
 @_rule_options
-@click.option("--time-zone", metavar="ZONE", default="UTC", help="Time zone for the rules (UTC).")
+@click.option("--time-zone", metavar="ZONE", default="UTC", help="Time zone for the rules (default: UTC).")
 @click.option("--job", metavar="JOB", help="Apply the rules to this job only (default: each job).")
 @click.option("--dry-run", "--plan", "dry_run", is_flag=True, help="Only show what would be done.")
 @renamed_option(
@@ -86,25 +88,25 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
     formerly="--grace",
     metavar="DURATION",
     default="24h",
-    help="Time between marking unused data for deletion and freeing it (24h).",
+    help="Time between marking unused data for deletion and freeing it (default: 24h).",
 )
 @click.option(
     "--max-unused",
     metavar="SHARE",
     default="10%",
     help=(
-        "Rewrite packs in which more than this share is unused (10%). A restore from rewritten packs "
-        "must search the whole index. So without this option or --alone, packs are rewritten only "
-        "if their snapshots need that search anyway."
+        "Rewrite packs in which more than this share is unused (default: 10%). A restore from rewritten "
+        "packs must search the whole index. So without this option or --alone, packs are rewritten only if "
+        "their snapshots need that search anyway."
     ),
 )
 @click.option(
     "--scheduled",
     is_flag=True,
     help=(
-        "Take turns with other scheduled prunes: do nothing if a scheduled prune has run within 50 "
-        "minutes. Use the longest --free-after of all scheduled prunes. In a large repository, use the "
-        "agents if a cluster file is set. Does not go with --keep rules, --alone, --dry-run or --folder."
+        "Take turns with other scheduled prunes: do nothing if a scheduled prune has run within 50 minutes. "
+        "Use the longest --free-after of all scheduled prunes. In a large repository, use the agents if a "
+        "cluster file is set. Can't be combined with --keep rules, --alone, --dry-run or --folder."
     ),
 )
 @click.option(
@@ -122,7 +124,7 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
     "folders",
     metavar="AA",
     multiple=True,
-    help="Free only the packs below packs/AA/ of a large repository. May be repeated. Does not go "
+    help="Free only the packs below packs/AA/ of a large repository. May be repeated. Can't be combined "
     "with --keep rules or --scheduled.",
 )
 def prune_command(
@@ -145,10 +147,11 @@ def prune_command(
     or if it is the newest of its job. The rules apply to the checkpoints or weights under each name too; a
     version that stays keeps the keyframe and patches that it needs.
 
-    Space is freed in two steps, so that takes and restores can run at the same time: one prune marks unused
-    data for deletion, and a prune at least --free-after later frees it. Run it regularly. A take that lasts
-    longer than --free-after may lose its snapshot; the job is never harmed. To free space at once, make sure
-    that nothing else uses the repository, and run `repo prune --alone --free-after 0`.
+    Space is freed in two steps, so that snapshots and restores can run at the same time: one prune marks
+    unused data for deletion, and a prune at least --free-after later frees that data. Run this command
+    regularly. A snapshot that takes longer than --free-after may be lost; the job is never harmed. To free
+    space at once, make sure that nothing else uses the repository, and run `repo prune --alone --free-after
+    0`.
 
     \b
     cw-snapshot repo prune --keep-last 3 --keep-daily 7 --dry-run

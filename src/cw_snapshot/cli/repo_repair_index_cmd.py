@@ -12,9 +12,9 @@ from cw_snapshot.errors import ExitCode
 @command("repair-index", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 def repair_index_command(context: CommandContext) -> int:
-    """Rebuild the repository's index of chunks from the packs, and delete the index's damaged parts.
+    """Rebuild the repository's index of chunks from the packs, and delete the damaged parts of the index.
 
-    Safe to interrupt, to repeat, and to run during a take.
+    The command is safe to interrupt, to repeat, and to run during a snapshot.
 
     \b
     cw-snapshot repo repair-index

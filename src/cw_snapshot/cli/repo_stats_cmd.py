@@ -75,9 +75,9 @@ def stats_command(context: CommandContext) -> int:
     """Show what the repository holds and where it saves space.
 
     Each percentage refers to what remains after the previous line. Data that several jobs share counts in
-    each job's row. `repo prune` frees garbage; the data of running takes also counts as garbage. A keyframe
-    or patch that several versions of weights share counts once. If the snapshots have several owners, a last
-    table sums them up by owner.
+    each job's row. `repo prune` frees garbage; the data of snapshots in progress also counts as garbage. A
+    keyframe or patch that several versions of weights share counts once. If the snapshots have several
+    owners, a final table shows the totals by owner.
 
     \b
     cw-snapshot repo stats --repo /mnt/snapshots

@@ -12,10 +12,12 @@ from cw_snapshot.errors import ExitCode
 @command("upgrade", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 def upgrade_command(context: CommandContext) -> None:
-    """Make the repository large, as `repo init --large` would have. This copies no data, and can't be undone.
+    """Convert the repository to a large repository, like those that `repo init --large` creates. This copies
+    no data, and can't be undone.
 
-    Upgrade cw-snapshot on all machines first (docs/reference/releases.md). Each job's next take stores all
-    its data once more. Safe to interrupt, to repeat, and to run during takes and prunes.
+    Upgrade cw-snapshot on all machines first (docs/reference/releases.md). The next snapshot of each job
+    stores all its data again. The command is safe to interrupt, to repeat, and to run during snapshots and
+    prunes.
 
     \b
     cw-snapshot repo upgrade

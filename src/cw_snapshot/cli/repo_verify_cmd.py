@@ -39,7 +39,7 @@ def _print(result: RepositoryVerifyResult, *, marked: bool, everything: bool) ->
 @click.option(
     "--mark",
     is_flag=True,
-    help="Mark damaged snapshots, and make takes store the data of damaged packs again.",
+    help="Mark damaged snapshots, and make new snapshots store the data of damaged packs again.",
 )
 def verify_command(
     context: CommandContext, read_data: bool, sample: str | None, seed: int | None, mark: bool
@@ -49,9 +49,9 @@ def verify_command(
     Only --read-data and --sample read chunks back. They read each chunk once, however many snapshots share
     it. The output lists every problem and the snapshots it affects. `verify SNAP` checks one snapshot.
 
-    With --mark, resume-or-run and retention stop relying on damaged snapshots, and takes stop relying on
-    damaged packs. A take that stores the same pages again also repairs older snapshots; `verify SNAP --mark`
-    then clears the mark.
+    With --mark, resume-or-run and retention stop relying on damaged snapshots, and new snapshots stop relying
+    on damaged packs. A new snapshot that stores the same pages again also repairs older snapshots; `verify
+    SNAP --mark` then clears the mark.
 
     \b
     cw-snapshot repo verify --sample 5%

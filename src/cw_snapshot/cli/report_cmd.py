@@ -38,7 +38,8 @@ def report_command(
     timeout: str | None,
     operation: str | None,
 ) -> None:
-    """Bundle the diagnostics of a take or restore for a bug report: cw-snapshot-report-OP.tar.gz.
+    """Bundle the diagnostics of a snapshot or restore operation for a bug report:
+    cw-snapshot-report-OP.tar.gz.
 
     OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. The operation may have
     succeeded, failed or died, or may still be running. The bundle has the logged tracebacks of this machine

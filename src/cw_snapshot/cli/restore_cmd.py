@@ -176,8 +176,8 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
     ExitCode.UNREACHABLE,
     cls=_RestoreCommand,
     meanings={
-        ExitCode.REFUSED: "refused before anything was made",
-        ExitCode.ABORTED: "failed or interrupted; what had been made was removed",
+        ExitCode.REFUSED: "refused before anything was created",
+        ExitCode.ABORTED: "failed or interrupted; everything that had been created was removed",
     },
 )
 @settings_options("repository", "threads", "trust", "cluster")
@@ -185,9 +185,10 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
     "--files",
     type=FilesOption(),
     metavar="rewind|set-aside|keep|redirect DIR",
-    help="What to do with writable files that have changed: truncate (the tail is saved beside the "
-    "file), keep as they are, or give the job copies in DIR. Without it the restore is refused. "
-    "set-aside is rewind, and also moves away the checkpoint folders that the job made after the snapshot.",
+    help="What to do with writable files that have changed. rewind truncates them (the tail is saved beside "
+    "the file), keep leaves them as they are, and redirect gives the job copies in DIR. set-aside works "
+    "like rewind, and also moves aside the checkpoint folders that the job created after the snapshot. "
+    "Without this option, the restore is refused if such files have changed.",
 )
 @plan_option("Only show what would happen.")
 @click.option("--nodes", type=NodeNames(), metavar="A,B", help="Restore on these nodes of the cluster.")
@@ -201,7 +202,9 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
 @click.option(
     "--into", metavar="CONTAINER|PID", help="Restore into this running container, or NAMESPACE/POD."
 )
-@click.option("--no-lease", is_flag=True, help="Restore a job that had a lease without one.")
+@click.option(
+    "--no-lease", is_flag=True, help="Restore the job without a lease, even if it had a lease before."
+)
 @click.argument("snapshot", metavar="SNAP")
 def restore_command(
     context: CommandContext,
@@ -218,7 +221,8 @@ def restore_command(
     SNAP is an id or a unique prefix of one, a name, or a job (JOB or latest:JOB) for its latest snapshot. The
     job keeps its id. Files opened for appending keep their later lines; every other file must be unchanged.
 
-    A container's snapshot needs --into: a new container of the same image that waits, as in `sleep infinity`.
+    A snapshot of a container needs --into: a new container from the same image that only waits, for example
+    in `sleep infinity`.
     """
     with heavy_imports():
         from cw_snapshot.coordinator.operations.executor_choice import executor_on

@@ -70,13 +70,13 @@ _FINAL_OUTPUT_SECONDS = 5.0
     ExitCode.UNREACHABLE,
     ExitCode.AGAIN,
     meanings={
-        ExitCode.OK: "the job ended with status 0; any other status of the job is passed on",
+        ExitCode.OK: "the job exited with status 0; any other status of the job is passed on",
         ExitCode.REFUSED: (
             "the job is already running, or its snapshots can't be restored here; nothing was started"
         ),
-        ExitCode.ABORTED: "interrupted; if the job ran by then, it runs on",
+        ExitCode.ABORTED: "interrupted; if the job was already running, it keeps running",
         ExitCode.NOT_FOUND: "there is no repository; nothing was started",
-        ExitCode.AGAIN: "the job was saved and ended, by --on-signal or a `take --stop`; start it again",
+        ExitCode.AGAIN: "the job was saved and terminated by --on-signal or `take --stop`; start it again",
     },
     context_settings={"allow_interspersed_args": False},
 )
@@ -95,14 +95,14 @@ _FINAL_OUTPUT_SECONDS = 5.0
     is_flag=True,
     help="Refuse when the newest good snapshot can't be restored; don't try older snapshots.",
 )
-@notice_options("On this signal, such as USR1, take the job, end it, and exit with 75.")
+@notice_options("On this signal, such as USR1, snapshot the job, terminate it, and exit with 75.")
 @click.option(
     "--requeue",
     "queue_again",
     is_flag=True,
     help="In a Slurm batch job: requeue the batch job after the job was saved and stopped.",
 )
-@click.option("--detach", is_flag=True, help="Don't wait for the job to end.")
+@click.option("--detach", is_flag=True, help="Don't wait for the job to exit.")
 def resume_or_run_command(
     context: CommandContext,
     request: StartRequest,
@@ -115,11 +115,11 @@ def resume_or_run_command(
     detach: bool,
 ) -> int:
     """Restore the job's newest good snapshot, or start CMD if there is none. Then print the job's output
-    until it ends. SIGTERM is forwarded to the job.
+    until the job exits. SIGTERM is forwarded to the job.
 
-    This one line makes a job survive being requeued, on the same machine or another one with the same files.
-    A snapshot that can't be restored is marked as bad, and the next older snapshot is tried. While the
-    repository does not answer, only a snapshot in the nodes' caches is restored, and nothing is started:
+    With this command, a job survives being requeued, on the same machine or on another machine with the same
+    files. A snapshot that can't be restored is marked as bad, and the next older snapshot is tried. While the
+    repository is unavailable, only a snapshot in the node caches can be restored, and CMD is not started:
     queue the job again later.
 
     \b

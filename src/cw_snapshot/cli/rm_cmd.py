@@ -35,11 +35,13 @@ class OwnerHasRunningJobsError(CwError):
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.REFUSED: "a snapshot is pinned, or the owner has a running job; none was deleted"},
+    meanings={ExitCode.REFUSED: "a snapshot is pinned, or the owner has a running job; nothing was deleted"},
 )
 @settings_options("repository", "cluster")
 @click.option(
-    "--force", is_flag=True, help="Also delete pinned snapshots, and with --owner those of running jobs."
+    "--force",
+    is_flag=True,
+    help="Also delete pinned snapshots, and with --owner the snapshots of running jobs.",
 )
 @click.option(
     "--owner",
@@ -60,7 +62,7 @@ def rm_command(
     """Delete snapshots. SNAP is an id, a unique prefix of one, a name, latest:JOB, or NAME:LABEL.
 
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
-    frees it. A job's name alone is refused here; `rm-job` removes an ended job and its logs.
+    frees it. A job's name alone is refused here; `rm-job` removes a job that has ended, and its logs.
 
     \b
     cw-snapshot rm 20261130T160742Z-1a2b3c4d

@@ -23,7 +23,7 @@ from cw_snapshot.errors import CwError, ExitCode
     ExitCode.NOT_FOUND,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.REFUSED: "a job still runs, or may still run",
+        ExitCode.REFUSED: "a job is still running, or may still be running",
         ExitCode.ABORTED: "interrupted, or a node does not answer",
         ExitCode.NOT_FOUND: "no such job",
     },
@@ -31,9 +31,9 @@ from cw_snapshot.errors import CwError, ExitCode
 @settings_options("cluster")
 @click.argument("jobs", nargs=-1, required=True, metavar="JOB...")
 def rm_job_command(context: CommandContext, jobs: tuple[str, ...]) -> None:
-    """Remove ended jobs: delete their records and logs on all their nodes, and free their ids.
+    """Remove jobs that have ended: delete their records and logs on all their nodes, and free their ids.
 
-    The jobs' snapshots stay; `rm` deletes snapshots.
+    Their snapshots are kept; use `rm` to delete snapshots.
 
     \b
     cw-snapshot rm-job llama

@@ -22,7 +22,7 @@ from cw_snapshot.errors import ExitCode, UsageError
     meanings={
         ExitCode.OK: "the job was started; with --wait the job's own status is passed on",
         ExitCode.REFUSED: "refused; nothing was started",
-        ExitCode.ABORTED: "with --wait: interrupted; the job runs on",
+        ExitCode.ABORTED: "with --wait: interrupted; the job keeps running",
     },
     context_settings={"allow_interspersed_args": False},
 )
@@ -39,9 +39,9 @@ from cw_snapshot.errors import ExitCode, UsageError
 @click.option(
     "--allow-io-uring",
     is_flag=True,
-    help="Let the job use io_uring; a job that does can't be snapshotted.",
+    help="Let the job use io_uring; a job that uses it can't be snapshotted.",
 )
-@click.option("--wait", "wait_for_end", is_flag=True, help="Wait for the job; exit with its status.")
+@click.option("--wait", "wait_for_end", is_flag=True, help="Wait for the job, and exit with its status.")
 def run_command(
     context: CommandContext,
     request: StartRequest,

@@ -29,7 +29,7 @@ def _text(value: object) -> str | None:
 @command("settings")
 @settings_options()
 def settings_command(context: CommandContext) -> None:
-    """Print the settings in force on this machine, and where each comes from.
+    """Print the effective settings on this machine, and where each comes from.
 
     A flag overrides a CW_SNAPSHOT_* variable, and a variable overrides the configuration file. Sizes are in
     bytes. A running agent or policy runner keeps the settings with which it was started.

@@ -37,11 +37,11 @@ _OUTCOMES = {
     ExitCode.UNREACHABLE,
     ExitCode.HARMED,
     meanings={
-        ExitCode.OK: "the migration is committed or aborted on all nodes, or none was open",
+        ExitCode.OK: "the migration is committed or aborted on all nodes, or no migration was open",
         ExitCode.REFUSED: "another command is working on the job",
         ExitCode.ABORTED: "interrupted, or a node does not answer; run this command again",
         ExitCode.NOT_FOUND: "no such job or node",
-        ExitCode.HARMED: "the job waits for a node, or may be harmed; the message says what to do",
+        ExitCode.HARMED: "the job is waiting for a node, or may be harmed; the message says what to do",
     },
 )
 @settings_options("cluster")
@@ -56,7 +56,8 @@ _OUTCOMES = {
 def settle_command(context: CommandContext, assume_dead: tuple[str, ...], job: str) -> None:
     """Finish an interrupted migration of JOB: commit it or abort it on all nodes.
 
-    You need this only if `migrate` died or lost a node, and a message asks for it. It is safe to repeat.
+    You need this command only if `migrate` died or lost a node, and a message tells you to run it. The
+    command is safe to repeat.
 
     \b
     cw-snapshot settle llama

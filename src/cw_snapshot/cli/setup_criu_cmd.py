@@ -19,16 +19,20 @@ from cw_snapshot.snapshot.native import bundle_dir
     meanings={
         ExitCode.OK: "criu has been installed, or was installed already",
         ExitCode.REFUSED: "refused, or the package manager failed; criu was not installed",
-        ExitCode.INTEGRITY: "a wrong checksum, or no bundle for this machine; nothing was installed",
+        ExitCode.INTEGRITY: "the checksum is wrong, or there is no bundle for this machine; nothing was "
+        "installed",
     },
 )
 @settings_options()
 @click.argument("bundle", required=False, type=click.Path(readable=False))
-@click.option("--sha256", metavar="HEX", help="BUNDLE's checksum. Default: from SHA256SUMS beside it.")
+@click.option(
+    "--sha256", metavar="HEX", help="BUNDLE's checksum. Default: from the file SHA256SUMS beside BUNDLE."
+)
 @click.option(
     "--force",
     is_flag=True,
-    help="Install cw-snapshot's criu even if the machine has a criu. cw-snapshot then uses its own criu.",
+    help="Install cw-snapshot's criu even if the machine already has criu. cw-snapshot then uses its own "
+    "criu.",
 )
 def setup_criu_command(context: CommandContext, bundle: str | None, sha256: str | None, force: bool) -> None:
     """Install criu, unless this machine has criu 4.1 or newer with pycriu. Only pip installations need this.

@@ -135,8 +135,8 @@ def _show_tensors(context: CommandContext, commit: Commit, *, pinned: bool, mark
 def show_command(context: CommandContext, environment: bool, secrets: bool, snapshot: str) -> None:
     """Show what is in SNAP: processes, memory, files and sockets.
 
-    Values that look secret in environments and command lines are hidden. Of a checkpoint or a version of
-    weights, it shows the label and the sizes.
+    Values that look secret in environments and command lines are hidden. For a checkpoint or a version of
+    weights, the command shows the label and the sizes.
 
     \b
     cw-snapshot show latest:llama

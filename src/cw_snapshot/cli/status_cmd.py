@@ -114,18 +114,18 @@ def _node_progress_line(operation: ListedOperation) -> str:
 @click.option("--all", "-a", "everything", is_flag=True, help="Show all records, not only the newest.")
 @click.argument("job", required=False)
 def status_command(context: CommandContext, job: str | None, everything: bool) -> None:
-    """List all takes, restores, migrations and recoveries, or only those of JOB.
+    """List all snapshot, restore, migration and recovery operations, or only those of JOB.
 
-    It shows operations. For the state of nodes and jobs, use `cluster status`.
+    This command shows operations. For the state of nodes and jobs, use `cluster status`.
 
     Running operations show their phase and progress. Recent operations show their outcome. A recovery shows
     how long the job was down and how much work it lost; only --json lists its restores too.
 
     STATE is `running`, `ok`, an error code with its exit status, `died` if the command exited without
-    recording an outcome, or `elsewhere` if it started on another machine and has not ended.
+    recording an outcome, or `elsewhere` if the operation started on another machine and has not finished.
 
-    With a cluster store, the list includes what other machines do to jobs on several nodes. Another machine's
-    command also shows as `died` while it is stopped or cut off from the cluster store.
+    With a cluster store, the list includes the operations that other machines run on multi-node jobs. Another
+    machine's command also shows as `died` while it is stopped or cut off from the cluster store.
 
     Below the list are the jobs that their policy should recover or migrate but can't, each with a fix.
 

@@ -20,7 +20,9 @@ from cw_snapshot.errors import ExitCode, UsageError
 @click.option("--output", metavar="FILE|-", help="File, folder, or - for stdout (default: this folder).")
 @click.option("--force", is_flag=True, help="Replace the file if it exists.")
 @click.option(
-    "--timeout", metavar="DURATION", help="Wait this long for the nodes, and for the repository (30s)."
+    "--timeout",
+    metavar="DURATION",
+    help="Wait this long for the nodes, and for the repository (default: 30s).",
 )
 def status_page_command(
     context: CommandContext, output: str | None, force: bool, timeout: str | None
@@ -29,13 +31,14 @@ def status_page_command(
 
     The page is `cluster status` for a browser, and adds each job's history.
 
-    It shows first which jobs are down, what they wait for and the command that helps; then nodes, spares and
-    the cluster's store; then which jobs are at risk, what a failure now would cost, running operations, and
-    each job's snapshots and failures; last, the newest checkpoint or version of weights under each name.
-    After `network probe --always`, it also draws the network, with its faulty link.
+    The page first shows which jobs are down, what they are waiting for, and a command to fix the problem.
+    Next come the nodes, the spares and the cluster store. Then it shows which jobs are at risk, what a
+    failure would cost now, running operations, and each job's snapshots and failures. It ends with the newest
+    checkpoint or version of weights under each name. After `network probe --always`, the page also draws the
+    network, with its faulty link.
 
-    The page and stderr name whatever could not be read; the exit status is still 0.
-    `policy run --page` serves the same page.
+    The page and stderr list anything that could not be read; the exit status is still 0. `policy run --page`
+    serves the same page.
     """
     write_status_page(context, output, timeout, force=force)
 

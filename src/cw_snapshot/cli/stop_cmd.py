@@ -22,10 +22,10 @@ from cw_snapshot.errors import ExitCode, UsageError
     ExitCode.ABORTED,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.UNREACHABLE: "the job has ended, but the cluster store does not answer; repeat the command",
+        ExitCode.UNREACHABLE: "the job has exited, but the cluster store does not answer; repeat the command",
         ExitCode.REFUSED: "the job is being restored",
-        ExitCode.ABORTED: "the job was killed, and has not ended yet; or a node does not answer, and the job "
-        "has ended on the other nodes",
+        ExitCode.ABORTED: "the job was killed, but has not exited yet; or a node does not answer, and the "
+        "job has exited on the other nodes",
     },
 )
 @settings_options("cluster")
@@ -34,7 +34,7 @@ from cw_snapshot.errors import ExitCode, UsageError
     "grace",
     formerly="--grace",
     metavar="DURATION",
-    help="Time between SIGTERM and SIGKILL (10s).",
+    help="Time between SIGTERM and SIGKILL (default: 10s).",
 )
 @click.option(
     "--assume-dead",
@@ -45,7 +45,7 @@ from cw_snapshot.errors import ExitCode, UsageError
 )
 @click.argument("job")
 def stop_command(context: CommandContext, grace: str | None, assume_dead: tuple[str, ...], job: str) -> None:
-    """Stop JOB: send SIGTERM to its root process, and SIGKILL if it has not ended after --kill-after.
+    """Stop JOB: send SIGTERM to its root process, and SIGKILL if the job has not exited after --kill-after.
 
     \b
     cw-snapshot stop llama --kill-after 30s

@@ -93,25 +93,30 @@ def _refuse_start_options(*, between_steps: bool, keep_communicators: bool) -> N
 @click.option(
     "--pid",
     type=click.IntRange(min=1),
-    help="Take this process and its descendants, which cw-snapshot did not start.",
+    help="Snapshot this process and its descendants, which cw-snapshot did not start.",
 )
-@click.option("--container", metavar="NAME", help="Take the job in this container: its name, id or cgroup.")
 @click.option(
-    "--pod", metavar="NAMESPACE/POD", help="Take the job in this pod; add /CONTAINER to choose a container."
+    "--container", metavar="NAME", help="Snapshot the job in the container with this name, id or cgroup."
 )
-@notice_options("Wait for this signal, such as USR1, and only then take.")
+@click.option(
+    "--pod",
+    metavar="NAMESPACE/POD",
+    help="Snapshot the job in this pod; add /CONTAINER to choose a container.",
+)
+@notice_options("Wait for this signal, such as USR1, before taking the snapshot.")
 @click.option("--stop", "stop_job", is_flag=True, help="Kill the job once its snapshot is durable.")
 @click.option("--name", help="A name for the snapshot.")
-@plan_option("Only show what a take would find and cost.")
+@plan_option("Only show the preflight findings and what a snapshot would cost.")
 @click.option(
     "--collapse",
     is_flag=True,
-    help="First collapse small pages into huge pages. Shortens the pause; costs seconds of CPU per GiB.",
+    help="First collapse small pages into huge pages. This shortens the pause, but costs seconds of CPU per "
+    "GiB.",
 )
 @click.option(
     "--gpu",
     is_flag=True,
-    help="The job may use GPUs. Not needed with --pid, --container or --pod, or if it was started with "
+    help="The job may use GPUs. Not needed with --pid, --container or --pod, or if the job was started with "
     "`--gpu` by this release.",
 )
 @click.option("--between-steps", is_flag=True, hidden=True)  # only to say where it belongs
@@ -119,7 +124,7 @@ def _refuse_start_options(*, between_steps: bool, keep_communicators: bool) -> N
 @click.option(
     "--force",
     is_flag=True,
-    help="Override preflight refusals, unless the take would stop this command or the machine.",
+    help="Override preflight refusals, unless the snapshot would stop this command or the machine.",
 )
 @click.argument("job", required=False)
 def take_command(
@@ -141,11 +146,11 @@ def take_command(
 ) -> int:
     """Take a snapshot of JOB while it runs.
 
-    The job pauses for milliseconds; its memory is then read from a copy-on-write shadow while it runs, and
-    stored in the repository. With --pid, --container or --pod, JOB names the tree (default: pid-PID, the
-    container's name, or NAMESPACE.POD).
+    The job pauses for milliseconds; its memory is then read from a copy-on-write fork while the job keeps
+    running, and stored in the repository. With --pid, --container or --pod, JOB is the name to give to the
+    process tree (default: pid-PID, the container's name, or NAMESPACE.POD).
 
-    With --on-signal the command waits until its node is about to be preempted. It reports in advance whether
+    With --on-signal, the command waits until its node is about to be preempted. It reports in advance whether
     a snapshot fits the notice period.
 
     \b

@@ -119,14 +119,14 @@ def _print(result: VerifyResult, *, marked: bool) -> None:
 @click.option(
     "--mark",
     is_flag=True,
-    help="Mark the snapshot as bad if it is damaged. Then resume-or-run and retention stop relying on "
-    "the snapshot, and takes stop relying on the damaged packs.",
+    help="Mark the snapshot as bad if it is damaged. Then resume-or-run and retention stop relying on the "
+    "snapshot, and new snapshots stop relying on the damaged packs.",
 )
 @click.argument("snapshot", metavar="SNAP")
 def verify_command(context: CommandContext, sample: str, seed: int | None, mark: bool, snapshot: str) -> int:
     """Check that SNAP is complete and that its chunks match their hashes.
 
-    Lists every problem. A restore always verifies what it reads.
+    The output lists every problem. A restore always verifies what it reads.
 
     \b
     cw-snapshot verify latest:llama

@@ -32,11 +32,12 @@ class NothingToWaitForError(CwError):
     ExitCode.ABORTED,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.OK: "the job ended with status 0, or the operation succeeded; any other status of the job "
+        ExitCode.OK: "the job exited with status 0, or the operation succeeded; any other status of the job "
         "or operation is passed on",
         ExitCode.REFUSED: "the operation runs on another machine, and there is no cluster store",
         ExitCode.UNREACHABLE: "the cluster store does not answer",
-        ExitCode.ABORTED: "interrupted (the job or operation runs on), or the operation's command died",
+        ExitCode.ABORTED: "interrupted (the job or operation keeps running), or the command that ran the "
+        "operation died",
         ExitCode.NOT_FOUND: "no such job or operation",
     },
 )
@@ -45,11 +46,13 @@ class NothingToWaitForError(CwError):
 def wait_command(context: CommandContext, what: str) -> int:
     """Wait until a job or an operation has ended.
 
-    For a job, exit with its status, or 128 + N if signal N killed it. On several nodes, the highest status
-    counts. A job that was killed together with its init has no status; the exit code is then 1.
+    For a job, exit with its status, or 128 + N if signal N killed it. For a job on several nodes, the highest
+    status is used. A job that was killed together with its init process has no status; the exit code is then
+    1.
 
-    For a take or restore, exit as its command does. OP is the id of an operation or a unique prefix of one,
-    `latest`, or `latest:JOB`. If a name matches both a job and an operation, it means the job.
+    For a snapshot or restore operation, exit with the same status as the command that runs the operation. OP
+    is the id of an operation or a unique prefix of one, `latest`, or `latest:JOB`. If a name matches both a
+    job and an operation, it means the job.
 
     \b
     cw-snapshot wait llama

@@ -34,7 +34,7 @@ _MEANINGS = {
     ExitCode.REFUSED: (
         "FOLDER holds other weights, is full, or belongs to another user; or NAME holds snapshots"
     ),
-    ExitCode.ABORTED: "interrupted, or the command of --then failed",
+    ExitCode.ABORTED: "interrupted, or the --then command failed",
     ExitCode.NOT_FOUND: "with --once: no such name or version",
     ExitCode.INTEGRITY: "with --once: the stored weights are damaged",
 }
@@ -57,14 +57,20 @@ def weights_command() -> None:
 
 @command("follow", *_MEANINGS, ExitCode.UNREACHABLE, meanings=_MEANINGS)
 @settings_options("repository")
-@click.option("--once", is_flag=True, help="Fetch one version, or export a checkpoint, and end.")
-@click.option("--at", metavar="VERSION", help="With --once: this version, label or id, not the newest.")
+@click.option("--once", is_flag=True, help="Fetch one version, or export a checkpoint, and exit.")
+@click.option(
+    "--at", metavar="VERSION", help="With --once: fetch this version, label or id instead of the newest."
+)
 @click.option(
     "--prefix", metavar="KEY", help="For a checkpoint: the key of the model's state, such as model."
 )
 @click.option("--then", metavar="COMMAND", help="Run this shell command after each version is in FOLDER.")
 @click.option(
-    "--every", type=parse_seconds, default="0.25s", metavar="DURATION", help="Look this often (0.25s)."
+    "--every",
+    type=parse_seconds,
+    default="0.25s",
+    metavar="DURATION",
+    help="How often to check for a new version (default: 0.25s).",
 )
 @click.option(
     "--readers",
@@ -88,8 +94,8 @@ def follow_command(
 
     Each version is fetched and checked, and then replaces the file atomically. If the repository does not
     answer, a version is damaged or COMMAND fails, the error is printed and the step is retried. COMMAND gets
-    the variables CW_WEIGHTS_FOLDER, CW_WEIGHTS_VERSION and CW_WEIGHTS_ID. The next version is fetched when
-    COMMAND has ended.
+    the variables CW_WEIGHTS_FOLDER, CW_WEIGHTS_VERSION and CW_WEIGHTS_ID. The next version is fetched after
+    COMMAND has exited.
 
     \b
     cw-snapshot weights follow llama.weights /dev/shm/policy --then ./reload-engine

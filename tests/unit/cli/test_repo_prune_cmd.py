@@ -174,4 +174,4 @@ def test_the_cluster_file_can_be_named(run: Run, tmp_path: Path) -> None:
 
 
 def test_the_help_says_what_excludes_rules(run: Run) -> None:
-    assert " ".join(run("repo", "prune", "--help").out.split()).count("Does not go with --keep") == 2
+    assert " ".join(run("repo", "prune", "--help").out.split()).count("Can't be combined with --keep") == 2

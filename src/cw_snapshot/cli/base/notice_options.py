@@ -24,7 +24,8 @@ def notice_options(what: str) -> Callable[[Callable[..., Any]], Callable[..., An
             "grace",
             formerly="--grace",
             metavar="DURATION",
-            help=f"With --on-signal: the time from the signal until the node is preempted ({_GRACE}).",
+            help="With --on-signal: the time from the signal until the node is preempted (default: "
+            f"{_GRACE}).",
         )(function)
         return click.option("--on-signal", metavar="NAME", help=what)(function)
 

@@ -34,14 +34,16 @@ _OPTION_BY_SETTING: dict[str, Decorator] = {
     "max_pause": _option(
         "--max-pause",
         metavar="DURATION",
-        help="Abort if the job would pause for longer than this (5s, plus 1s for every 1,000 "
-        "sockets; 10m for"
-        " a migration with GPUs).",
+        help="Abort if the job would pause for longer than this (default: 5s, plus 1s for every 1,000 "
+        "sockets; 10m for a migration with GPUs).",
     ),
     "carry_size": _option(
         "--carry-size",
         metavar="SIZE",
-        help=("Store the large files that the job is writing in the snapshot, up to this total size (32M)."),
+        help=(
+            "Store the large files that the job is writing in the snapshot, up to this total size (default: "
+            "32M)."
+        ),
     ),
     "gpu_custom_storage": _option(
         "--gpu-custom-storage",
@@ -56,19 +58,19 @@ _OPTION_BY_SETTING: dict[str, Decorator] = {
         "--trust",
         is_flag=True,
         default=None,
-        help="Restore setuid files too, and uids or capabilities that the job's owner lacks.",
+        help="Also restore setuid files, and uids or capabilities that the job's owner lacks.",
     ),
     "limit_memory": _option(
         "--limit-memory",
         metavar="SIZE",
-        help="Memory for buffers (a quarter of what is available, up to 8G in a take).",
+        help="Memory for buffers (default: a quarter of the available memory, up to 8G for a snapshot).",
     ),
     "compression": _option(
         "--compression",
         type=click.Choice([choice.value for choice in Compression]),
         help=(
-            "fast saves CPU time; small saves space; auto compresses more while uploads are the "
-            "bottleneck (auto)."
+            "fast saves CPU time; small saves space; auto compresses more while uploads are the bottleneck "
+            "(default: auto)."
         ),
     ),
 }
@@ -84,8 +86,8 @@ def with_key_settings(names: tuple[str, ...]) -> tuple[str, ...]:
 
 def add_options(function: Callable[..., Any], names: Sequence[str], json_help: str) -> Callable[..., Any]:
     """Add an option for each of the settings `names`, and --json, --state-dir and --config."""
-    function = _option("--config", type=GivenPath(), help="Another configuration file.")(function)
-    function = _option("--state-dir", type=GivenPath(), help="Another state directory.")(function)
+    function = _option("--config", type=GivenPath(), help="Use this configuration file.")(function)
+    function = _option("--state-dir", type=GivenPath(), help="Use this state directory.")(function)
     function = click.option("--json", is_flag=True, help=json_help)(function)
     for name in reversed(names):
         function = _OPTION_BY_SETTING[name](function)

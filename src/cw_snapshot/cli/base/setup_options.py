@@ -30,7 +30,7 @@ folder_option = click.option(
     default=ETC,
     metavar="DIR",
     callback=lambda _context, _option, path: absolute(path),
-    help=f"The folder of the certificate authority and of the certificates that it issues ({ETC}).",
+    help=f"The folder of the certificate authority and of the certificates that it issues (default: {ETC}).",
 )
 
 
@@ -42,11 +42,11 @@ def host_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "--port",
             type=PORT,
             metavar="PORT",
-            help="The agents' port (the port given to `cluster issue`, or 7431).",
+            help="The agents' port (default: the port given to an earlier `cluster issue`, or 7431).",
         ),
         click.option("--exclude", metavar="HOSTS", help="Leave these nodes out."),
-        click.option("--partition", metavar="NAME", help="Slurm's nodes in this partition."),
-        click.option("--slurm", is_flag=True, help="All of Slurm's nodes, at their NodeAddr."),
+        click.option("--partition", metavar="NAME", help="Select the Slurm nodes in this partition."),
+        click.option("--slurm", is_flag=True, help="Select all Slurm nodes, at their NodeAddr."),
     ):
         function = decorate(function)
     return function

@@ -47,7 +47,7 @@ _OPTIONS = (
         "--nodes",
         type=NodeNames(),
         metavar="A,B",
-        help="Run on these cluster nodes, one tree on each, in this order.",
+        help="Run on these cluster nodes, in this order, with one process tree on each node.",
     ),
     click.option(
         "--lease",
@@ -68,21 +68,21 @@ _OPTIONS = (
     click.option(
         "--gpu",
         is_flag=True,
-        help="The job uses NVIDIA GPUs: prepare it for takes, in the fastest way that `gpu-check` has passed "
-        "on its nodes. Later commands need no option for that. See docs/guides/gpu.md.",
+        help="The job uses NVIDIA GPUs: prepare it for snapshots, with the fastest method that has passed "
+        "`gpu-check` on its nodes. Later commands do not need this option. See docs/guides/gpu.md.",
     ),
     click.option(
         "--between-steps",
         is_flag=True,
-        help="With --gpu: takes and migrations of a torch job wait for the end of a step, and leave out the "
-        "free blocks of its GPU memory, even without a stored verdict. See docs/reference/gpu.md.",
+        help="With --gpu: snapshots and migrations of a torch job wait for the end of a step, and leave out "
+        "the free blocks of its GPU memory, even without a stored verdict. See docs/reference/gpu.md.",
     ),
     click.option(
         "--keep-communicators",
         is_flag=True,
-        help="With --gpu: takes and migrations keep NCCL's communicators instead of recreating them, even "
-        "without a stored verdict. Needs driver 610. It has run only on a stand-in for the driver. "
-        "See docs/reference/gpu.md.",
+        help="With --gpu: snapshots and migrations keep NCCL's communicators instead of recreating them, "
+        "even without a stored verdict. Needs driver 610. This option has been tested only on a stand-in "
+        "for the driver. See docs/reference/gpu.md.",
     ),
     click.option(
         "--same-step",
@@ -93,9 +93,10 @@ _OPTIONS = (
     click.option(
         "--mirror",
         metavar="SIZE",
-        help="As --same-step, and also for state without a replica, as with FSDP2 or ZeRO: each rank's state "
-        "is copied to another node's memory. That takes four times the state of a node's ranks. SIZE is "
-        "auto, or the most memory for it on each node.",
+        help="Like --same-step, but also covers state that has no replica, as with FSDP2 or ZeRO: the state "
+        "of each rank is copied to the memory of another node. On each node, the mirror needs four times as "
+        "much memory as the state of the ranks on that node. SIZE is auto, or the memory limit for the "
+        "mirror on each node.",
     ),
     click.option(
         "--hide-gap",

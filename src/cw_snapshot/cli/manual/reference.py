@@ -106,7 +106,8 @@ def _commands_page(main: CommandGroup, root: click.Context) -> Iterator[str]:
             yield from _command(commands[name], settings)
     yield "## Settings"
     yield (
-        "These options override [settings](settings.md). Each command above lists the options that it takes."
+        "These options override [settings](settings.md). Each command above lists the options that it "
+        "accepts."
     )
     yield _table(("option", "meaning"), ((f"`{name}`", text) for name, text in sorted(settings.items())))
 
