@@ -57,10 +57,15 @@ def test_takes_a_restore_and_a_migration(job: Training) -> None:
 def test_beside_the_same_step_hook(job: Training) -> None:
     job.program = (JOB, "--no-steps-alone")
     start(job, "--same-step")
-    before = job.engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"]
+
+    def is_ready() -> bool:
+        return job.engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"] == "ready"
+
+    # The first steps can't be skipped, so a job that has just started is not ready yet.
+    eventually("same-step recovery is ready", is_ready)
     assert len(set(steps_of_cut(job.take("--gpu")))) == 1
     job.wait_steps(10)
-    assert job.engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"] == before
+    assert is_ready()
     assert not [line for line in job.logs() if "same-step recovery is off" in line]
     assert_undisturbed(job.out)
 
