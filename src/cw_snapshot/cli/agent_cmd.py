@@ -35,7 +35,7 @@ def _start_self_check(node: str | None, settings: Settings, *, serves_pods: bool
     )
 
 
-@command("agent", ExitCode.REFUSED)
+@command("agent", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "the agent could not start"})
 @settings_options("threads", "limit_memory", "cluster")
 @click.option("--node", help="This node's name in the cluster and in its certificate.")
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on.")

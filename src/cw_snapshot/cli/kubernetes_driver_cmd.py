@@ -17,7 +17,7 @@ from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode
 
 
-@command("kubernetes-driver", ExitCode.REFUSED)
+@command("kubernetes-driver", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "the driver could not start"})
 @click.option("--node", required=True, metavar="NAME", help="This node's name in Kubernetes.")
 @click.option("--namespace", required=True, metavar="NAME", help="The namespace of the agents.")
 @click.option(

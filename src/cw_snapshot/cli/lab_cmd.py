@@ -35,6 +35,10 @@ def _default_lab() -> str:
     return folder.name if folder.parent == labs.FOLDER else "lab"
 
 
+_MEANINGS = {
+    ExitCode.REFUSED: "refused before anything was done",
+    ExitCode.NOT_FOUND: "no such lab, node or link",
+}
 _lab_option = click.option(
     "--lab", "name", default=_default_lab, help="Lab name (default: from CW_SNAPSHOT_CLUSTER, or lab)."
 )
@@ -52,7 +56,7 @@ def lab_command() -> None:
     """
 
 
-@command("up", ExitCode.REFUSED)
+@command("up", ExitCode.REFUSED, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 @renamed_option(
@@ -97,7 +101,7 @@ def up_command(
     context.emit("lab-up", {**asdict(status), "made": is_new}, text)
 
 
-@command("status", ExitCode.NOT_FOUND)
+@command("status", ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @click.option("--lab", "name", help="Show only this lab.")
 def status_command(context: CommandContext, name: str | None) -> None:
@@ -119,7 +123,7 @@ def status_command(context: CommandContext, name: str | None) -> None:
     context.answer("lab-status", {"labs": list(map(asdict, statuses))}, lambda: print_labs(statuses))
 
 
-@command("down", ExitCode.NOT_FOUND)
+@command("down", ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 def down_command(context: CommandContext, name: str) -> None:
@@ -133,7 +137,13 @@ def down_command(context: CommandContext, name: str) -> None:
     context.emit("lab-down", {"lab": name}, lambda: click.echo(f"lab {name} is down"))
 
 
-@command("exec", ExitCode.REFUSED, ExitCode.NOT_FOUND, context_settings={"allow_interspersed_args": False})
+@command(
+    "exec",
+    ExitCode.REFUSED,
+    ExitCode.NOT_FOUND,
+    context_settings={"allow_interspersed_args": False},
+    meanings=_MEANINGS,
+)
 @_lab_option
 @click.argument("node")
 @click.argument("words", metavar="CMD...", nargs=-1, required=True, type=click.UNPROCESSED)
@@ -154,7 +164,7 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
         raise UsageError(what=f"{prefix[0]} can't be started: {error.strerror}") from error
 
 
-@command("cut", ExitCode.NOT_FOUND)
+@command("cut", ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 @click.option("--silent", is_flag=True, help="Drop every frame, but keep the carrier up.")
@@ -186,7 +196,7 @@ def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic
     context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {link_state}"))
 
 
-@command("reconnect", ExitCode.NOT_FOUND)
+@command("reconnect", ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 @click.argument("node")
@@ -269,7 +279,7 @@ def degrade_command(
     context.emit("lab-degrade", {"lab": name, **fault}, lambda: click.echo(fault_text(fault)))
 
 
-@command("kill", ExitCode.NOT_FOUND)
+@command("kill", ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 @click.option(
@@ -296,7 +306,7 @@ def kill_command(context: CommandContext, name: str, unconfirmed: bool, node: st
     )
 
 
-@command("revive", ExitCode.NOT_FOUND)
+@command("revive", ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 @click.argument("node")
@@ -311,7 +321,7 @@ def revive_command(context: CommandContext, name: str, node: str) -> None:
     _change(context, name, node, lambda lab: lab.revive(node), lambda lab, members: lab.revive_etcd(*members))
 
 
-@command("drain", ExitCode.NOT_FOUND)
+@command("drain", ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 @click.option(
@@ -327,7 +337,7 @@ def drain_command(context: CommandContext, name: str, reason: str, node: str) ->
     _change(context, name, node, lambda lab: lab.drain(node, reason))
 
 
-@command("isolate", ExitCode.NOT_FOUND)
+@command("isolate", ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 @click.argument("node")
@@ -343,7 +353,7 @@ def isolate_command(context: CommandContext, name: str, node: str) -> None:
     _change(context, name, node, lambda lab: lab.isolate(node), lambda lab, members: lab.etcd.pause(*members))
 
 
-@command("rejoin", ExitCode.REFUSED, ExitCode.NOT_FOUND)
+@command("rejoin", ExitCode.REFUSED, ExitCode.NOT_FOUND, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
 @click.argument("node")

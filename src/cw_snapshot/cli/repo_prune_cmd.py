@@ -76,7 +76,14 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
     )
 
 
-@command("prune", ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
+@command(
+    "prune",
+    ExitCode.REFUSED,
+    ExitCode.NOT_FOUND,
+    ExitCode.INTEGRITY,
+    ExitCode.UNREACHABLE,
+    meanings={ExitCode.REFUSED: "refused before anything was done"},
+)
 @settings_options("repository", "threads", "cluster")
 @_rule_options
 @click.option("--time-zone", metavar="ZONE", default="UTC", help="Time zone for the rules (default: UTC).")
