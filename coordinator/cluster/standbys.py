@@ -16,7 +16,7 @@ class OtherSlurmJobError(CwError):
     """Job {job} runs in Slurm job {own}, so it can't use a container of Slurm job {other}, which has its own
     time limit, output and `scancel`. The job was not touched.
 
-    Fix: start spares in the job's own allocation (docs/reference/slurm-scripts.md).
+    Fix: start spares in the job's own allocation (docs/reference/recipes.md).
     """
 
     code = "other-slurm-job"

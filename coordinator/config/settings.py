@@ -218,7 +218,7 @@ class Settings:
     """How many commands an ordinary user may send to the agent in a minute."""
     ask_slurm: bool = True
     """For a job in an allocation, ask Slurm for spares and node states (docs/guides/healing.md#slurm), and
-    whether the job has whole nodes (docs/reference/slurm-scripts.md#several-nodes).
+    whether the job has whole nodes (docs/reference/recipes.md#several-nodes).
     """
     spare_timeout: timedelta = timedelta(minutes=3)
     """How long a request for spares may wait in Slurm's queue."""

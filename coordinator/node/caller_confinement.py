@@ -65,7 +65,7 @@ def refuse_sandbox(peer: SocketPeer) -> None:
             why="has a mount namespace of its own in a Slurm step, such as the private /tmp of "
             "job_container/tmpfs, which the job would leave",
             fix="start the job in a container behind cw-standby, or have the administrator turn off Slurm's "
-            "private /tmp on these nodes; see docs/reference/slurm-scripts.md.",
+            "private /tmp on these nodes; see docs/reference/recipes.md.",
         )
     for kind, name in (("mnt", "mount"), ("net", "network")):
         if _differs(peer, f"ns/{kind}"):

@@ -31,7 +31,7 @@ def _description(event: PolicyEvent) -> str:
         lost_nodes = event["recover"].get("lost_nodes") or ["a node"]
         return f"recovered from the loss of {nodes_text(lost_nodes)}"
     if kind == "healed":
-        return "migrated off a sick node"
+        return "migrated off an unhealthy node"
     if kind == "recovered":
         return "the task that was failing works again"
     if kind == "after":

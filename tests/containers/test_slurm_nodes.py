@@ -1,5 +1,5 @@
 """A user's job in Apptainer on several nodes of a real Slurm, with spare tasks. The batch script is that of
-docs/reference/slurm-scripts.md. The containers use their nodes' networks.
+docs/reference/recipes.md. The containers use their nodes' networks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Jobs in a real Slurm: they end with their allocation, and go on in the next one. slurm-scripts.md is
+"""Jobs in a real Slurm: they end with their allocation, and go on in the next one. recipes.md is
 true.
 """
 
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.root, pytest.mark.slow]
 DIE = Path(__file__).parents[1] / "support/die.py"
 NOTICE = "--signal=B:USR1@120"
 SEVERAL = next(re.finditer(r"--nodes .*\)\"", PAGE.read_text()))[0]
-"""What slurm-scripts.md adds for several nodes."""
+"""What recipes.md adds for several nodes."""
 
 MakeSlurm = Callable[..., Slurm]
 
@@ -56,7 +56,7 @@ def make_slurm(engine: Engine) -> Iterator[MakeSlurm]:
 
 
 def documented(notice: str, options: str, command: str) -> str:
-    """The batch script of slurm-scripts.md, with another command, another notice, and more options."""
+    """The batch script of recipes.md, with another command, another notice, and more options."""
     found = re.search(r"```bash\n(#!/bin/bash\n.*?)```", PAGE.read_text(), re.DOTALL)
     assert found
     script, replaced = re.subn(r"torchrun .*", command, found[1])

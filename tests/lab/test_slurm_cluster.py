@@ -32,7 +32,8 @@ pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 _WHOLE_PAGE = (Path(__file__).parents[2] / "docs/guides/slurm-cluster.md").read_text()
 FOR_GPUS = re.search(r"(?s)## For nodes with GPUs.*?\n(?=## )", _WHOLE_PAGE)[0]
 PAGE = _WHOLE_PAGE.replace(FOR_GPUS, "")
-HEALING = (PROJECT / "docs/reference/slurm-scripts.md").read_text().partition("## Healing within")[2]
+_RECIPES = (PROJECT / "docs/reference/recipes.md").read_text()
+HEALING = re.search(r"(?s)### Healing within.*?\n(?=## )", _RECIPES)[0]
 FENCED = re.compile(r"(?ms)^```(\w*)\n(.*?)^```\n")
 NODES = ("n1", "n2", "n3", "n4", "n5")
 ADMINS = ("admin1", "admin2", "admin3")

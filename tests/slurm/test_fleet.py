@@ -41,7 +41,7 @@ def test_each_unprotected_job_has_its_reason_in_every_view(site):
     assert "1 of 10 running jobs are protected, with 1 of 2 GPUs" in text
     assert "Fix: submit it with --requeue" in text and "free spares: none" in text
     site.type(f"cw-snapshot status-page --output {site.home}/page.html")
-    assert "it has its own --signal" in (site.home / "page.html").read_text()
+    assert "it sets --signal, so it is assumed to checkpoint itself" in (site.home / "page.html").read_text()
 
     def metrics():
         return dict(

@@ -241,7 +241,9 @@ def _with_policy_obstacle(report: OutageReport, outage: Outage, unproven: Sequen
     if outage.code in NO_PROOF:
         condition = _warning_for_assume_dead(unproven or report.nodes)
     elif outage.code in NO_SPARE:
-        condition = "The policy goes on when a spare is free. Or type this, with an idle node's name for NODE"
+        condition = (
+            "The policy continues when a spare is free. Or type this, with an idle node's name for NODE"
+        )
     report = replace(report, waits_for=outage.waits_for, why=outage.message, by_policy=True)
     return replace(report, command=outage.command, condition=condition)
 

@@ -361,7 +361,7 @@ class MigrateConfig(_Section):
     """How long a node must be slow."""
     command: HookCommand | None = None
     """A health check that prints `NODE REASON` for each unhealthy node. See
-    docs/guides/healing.md#leaving-a-sick-node.
+    docs/guides/healing.md#migrating-off-an-unhealthy-node.
     """
     live_gpu: bool = False
     """Migrate jobs on GPUs live, instead of stopping and restoring them. If that loses the job, its newest

@@ -25,187 +25,206 @@ SHORT_GRACE_FIX = "raise Slurm's GraceTime, or the chart's `saveSeconds`"
 _GUIDE = "docs/guides/slurm-cluster.md"
 _CONTAINERS_REFERENCE = "docs/reference/slurm-containers.md"
 _COMMON_TEXTS = {
-    OBSERVED: ("it would be protected, but its policy only observes", "write `unchanged_jobs: protect`"),
+    OBSERVED: (
+        "it would be protected, but its policy is in observing mode",
+        "set `unchanged_jobs: protect` in the policy",
+    ),
     SWITCHED_OFF: ("protection is turned off", "run `cw-snapshot cluster protection on`"),
     OVER_BUDGET: (
-        "the repository is near its budget, so its owner's takes are refused",
+        "the repository is near its budget, so snapshots of this owner's jobs are refused",
         "raise `storage_budget` in the policy file, or delete or unpin snapshots",
     ),
-    "too-young": ("it has no snapshot yet", "wait for its first take"),
-    "takes-fail": ("its takes fail", "`cw-snapshot take --plan` with its id gives the fix"),
+    "too-young": ("it has no snapshot yet", "wait for its first snapshot"),
+    "takes-fail": ("its snapshots fail", "run `cw-snapshot take --plan` with the job's id to see the cause"),
     "gpu-takes-stopped": (
-        "its takes are stopped, because takes with its GPU driver have ended jobs",
+        "its snapshots are suspended, because snapshots with this GPU driver have killed jobs",
         LIFTING,
     ),
     "overdue": (
         "its next snapshot is overdue",
-        "read the runner's log; if takes start late, raise the policy file's `bandwidth` or `parallel`",
+        "read the policy runner's log; if snapshots start late, raise `bandwidth` or `parallel` in "
+        "the policy file",
     ),
     "not-restorable": (
         "a restore would refuse its newest snapshot",
-        "remove that cause; its next take checks again",
+        "remove that cause; the next snapshot is checked again",
     ),
     CANNOT_RESTORE: (
         "one of its nodes has failed to restore a test process",
-        "run `cw-snapshot doctor` there; the agent tries again each minute",
+        "run `cw-snapshot doctor` on that node; the agent retries every minute",
     ),
     CANNOT_READ: (
         "one of its nodes can't open the repository",
-        "give its agent the repository's key, credentials and mount; it tries again each minute",
+        "give that node the repository's key, credentials and mount; the agent retries every minute",
     ),
 }
 SLURM_TEXTS = _COMMON_TEXTS | {
     "not-selected": ("no policy selects it", f"add a policy with `unchanged_jobs: protect`; see {_GUIDE}"),
     "no-runner": (
-        "no policy runner leads, or its store is away",
+        "no policy runner is the leader, or the cluster store is unavailable",
         "start cw-snapshot-policy; run `cw-snapshot doctor`",
     ),
     "no-agent": (
         "a node has no working agent",
-        "start cw-snapshot-agent there, under Slurm's name of the node",
+        "start cw-snapshot-agent on that node, with the node name that Slurm uses",
     ),
     "no-plugin": (
-        "it has started before its node had the plugin and a policy that protects it",
-        "the job's next start is protected; if it is not, check plugstack.conf on that node",
+        "it started before its node had the plugin and a policy that protects it",
+        "the job will be protected when it next starts; if it is not, check plugstack.conf on that node",
     ),
     "not-wrapped": (
         "the plugin could not start cw-task for it",
-        "let all users execute cw-task; give srun a program that it finds, without --multi-prog",
+        "make cw-task executable for all users; give srun a program that exists, without --multi-prog",
     ),
     "slurm-conf": (
         "Slurm signals every process of a task",
         "set ProctrackType=proctrack/cgroup, without SignalChildrenProcesses",
     ),
-    "opted-out": ("its owner has given --snapshot=off", "submit it without that option"),
-    "own-signal": ("it has its own --signal", "add --snapshot=on, if it should not save itself"),
-    "own-wrapper": (
-        "it runs cw-snapshot or cw-standby itself, and this runner does not take it",
-        "leave that to the plugin, give it --nodes, or start a policy runner on its node",
+    "opted-out": ("it was submitted with --snapshot=off", "submit it without that option"),
+    "own-signal": (
+        "it sets --signal, so it is assumed to checkpoint itself",
+        "add --snapshot=on to snapshot it anyway",
     ),
-    "no-requeue": ("Slurm may not requeue it", "submit it with --requeue"),
+    "own-wrapper": (
+        "it runs cw-snapshot or cw-standby itself, and this policy runner does not snapshot it",
+        "remove that command and rely on the plugin, add --nodes to it, or start a policy runner on its node",
+    ),
+    "no-requeue": ("Slurm is not allowed to requeue it", "submit it with --requeue"),
     "short-notice": (
         "Slurm would cancel it at a preemption, before it is saved",
         "raise GraceTime, or set PreemptMode=REQUEUE, on its partition or QOS",
     ),
     STEPS_TALK: (
-        "its steps are connected to each other, and can't be saved at one instant",
+        "its job steps have connections to each other, and can't be saved at the same instant",
         "start the programs that talk to each other from one srun",
     ),
-    "interactive": ("nothing would start it again", "submit it with sbatch"),
-    "heterogeneous": ("it is heterogeneous", "submit it as one component, without `:` or hetjob"),
-    "terminal": ("it has a terminal", "leave out --pty"),
+    "interactive": ("it is interactive, so Slurm would not requeue it", "submit it with sbatch"),
+    "heterogeneous": ("it is a heterogeneous job", "submit it as one component, without `:` or hetjob"),
+    "terminal": ("it has a terminal", "remove --pty"),
     MPI: (
         "its tasks are connected to Slurm's MPI server",
-        "if it uses no MPI, give srun --mpi=none; if it does, let it write checkpoints of its own",
+        "if it does not use MPI, add --mpi=none to srun; if it does, rely on its own checkpoints",
     ),
     "container": (
-        "it runs in a container of a kind, or starts one in a way, that can't be resumed",
+        "its container runtime, or the way in which it starts containers, is not supported",
         f"use pyxis, or start one Apptainer container at a time; see {_CONTAINERS_REFERENCE}",
     ),
     "container-root": (
-        "its container shows its user as root",
-        "give srun --no-container-remap-root, or leave out Apptainer's --fakeroot",
+        "its container maps its user to root",
+        "add --no-container-remap-root to srun, or remove Apptainer's --fakeroot",
     ),
     "container-fuse": (
-        "its container's root is a FUSE mount, which only that container can read",
-        "leave out --writable-tmpfs and --overlay, or use --writable-tmpfs with a folder from "
+        "the root file system of its container is a FUSE mount, which only that container can read",
+        "remove --writable-tmpfs and --overlay, or use --writable-tmpfs with a folder from "
         "`apptainer build --sandbox`",
     ),
     "container-writable": (
-        "it may use Apptainer's --writable on a folder that lacks our mount points",
-        "make the folder with `apptainer build --sandbox` before the task starts, and give its full path "
+        "it might use Apptainer's --writable on a folder that lacks our mount points",
+        "build the folder with `apptainer build --sandbox` before the task starts, and give its full path "
         "in the same command, without a variable",
     ),
     "container-mounts": (
         "its container lacks cw-task or the agent's socket",
-        f"run `start-cluster` again, which gives enroot the mounts; see {_CONTAINERS_REFERENCE}",
+        f"run `start-cluster` again, which adds the mounts to enroot; see {_CONTAINERS_REFERENCE}",
     ),
-    "input": ("srun passes it input, which would begin again", "let the program open the file itself"),
-    "output": ("its script would empty the file with its results", "write `>>`, or name the file *.log"),
+    "input": (
+        "it reads standard input from srun, which would restart from the beginning",
+        "let the program open the file itself",
+    ),
+    "output": (
+        "its script would truncate the file with its results after a requeue",
+        "append with `>>`, or name the file *.log",
+    ),
     "piped-output": (
-        "a program reads its output, and would get only the rest",
-        "append the output to a file, and read that",
+        "its output is piped to a program, which would get only the part after the restore",
+        "append the output to a file, and read that file",
     ),
-    BETWEEN_STEPS: ("its script is before or between its steps", "start long work with srun"),
-    "tasks-ended": ("some tasks of its step have ended", "let all tasks run to the step's end"),
+    BETWEEN_STEPS: ("its script is not running a job step at the moment", "start long work with srun"),
+    "tasks-ended": ("some tasks of its job step have exited", "keep all tasks running until the step ends"),
     "too-many": (
-        f"it is past a limit: {MOST_TASKS} tasks a step, {MOST_STEPS} steps, or {MOST_STEPS_AT_ONCE} at once",
-        "start one task for each node, or use an array",
+        f"it exceeds {MOST_TASKS} tasks per step, {MOST_STEPS} steps, or {MOST_STEPS_AT_ONCE} steps at once",
+        "start one task per node, or use a job array",
     ),
 }
 KUBERNETES_TEXTS = _COMMON_TEXTS | {
     OBSERVED: (
         "it would be protected, but is only observed",
-        "label its namespace with cw-snapshot/protect=true, and let its policy say `unchanged_jobs: protect`",
+        "label its namespace with cw-snapshot/protect=true, and set `unchanged_jobs: protect` in its policy",
     ),
     "not-selected": (
         "no policy selects it",
-        "add one to the chart's `policy`; the job's next run is protected",
+        "add a policy to the chart value `policy`; the job will be protected from its next run",
     ),
     "gpu-off": (
         "it has GPUs, and its policy lacks `gpu: true`",
-        "set the chart's `gpu`, and `gpu: true` in a policy of your own",
+        "set the chart value `gpu`; if you wrote your own policy, also set `gpu: true` in it",
     ),
     "no-runner": (
-        "no policy runner takes it",
-        "read the log of the container `policy` beside rank 0's agent",
+        "no policy runner snapshots it",
+        "read the log of the container `policy` in the agent pod on the node of rank 0",
     ),
     "no-agent": (
         "a node has no working agent",
-        "check the agent's pod there, and the chart's `nodeSelector`",
+        "check the agent pod on that node, and the chart value `nodeSelector`",
     ),
     "not-wrapped": (
-        "a pod was made before its namespace had the label, or while the webhook was away",
-        "its next pods are wrapped; if not, check the Deployment `webhook`",
+        "a pod was created before its namespace had the label, or while the webhook was unavailable",
+        "its next pods will be protected; if they are not, check the Deployment `webhook`",
     ),
     "not-adopted": (
-        "the agents have not recorded all its pods as one start",
-        "if only some pods have restarted, restart the others; else read the agents' logs",
+        "the agents have not recorded all its pods as starting together",
+        "if only some pods have restarted, restart the others; otherwise read the agents' logs",
     ),
     "opted-out": (
         "its pods have the label cw-snapshot/protect=false",
         "remove that label from their template",
     ),
     "own-wrapper": (
-        "it runs cw-snapshot or cw-standby itself, and no runner takes it",
-        "leave that to the namespace's label, or add a policy that selects it",
+        "it runs cw-snapshot or cw-standby itself, and no policy runner snapshots it",
+        "remove that command and rely on the namespace's label, or add a policy that selects it",
     ),
-    "no-owner": ("nothing would make its pod again", "run it as a Job"),
+    "no-owner": ("no controller would recreate its pod", "run it as a Job"),
     "no-retries": (
-        "its owner would fail at an eviction, and not replace the pod",
-        "allow retries with `backoffLimit`, or a PyTorchJob's `restartPolicy`; or have the chart's "
-        "`ignoreDisruptions` set before you submit a Job with `restartPolicy: Never`",
+        "it allows no retries, so an evicted pod would not be replaced",
+        "allow retries with `backoffLimit`, or a PyTorchJob's `restartPolicy`; or set the chart value "
+        "`ignoreDisruptions` before you submit a Job with `restartPolicy: Never`",
     ),
     "other-owner": (
-        "pods of this kind of owner can't be resumed",
+        "pods of this kind of controller can't be resumed",
         "use a Job, JobSet, PyTorchJob, TrainJob or LeaderWorkerSet",
     ),
     "no-ranks": (
         "its pods have no fixed ranks",
         "set `completionMode: Indexed`, with `parallelism` equal to `completions`",
     ),
-    "elastic": ("its number of pods has changed", "restart all its pods, and keep their number"),
+    "elastic": ("its number of pods has changed", "restart all its pods, and keep their number constant"),
     "several-containers": ("several containers of a pod have GPUs", "start their work from one container"),
-    "other-gpus": ("its GPUs are AMD's, which can't be taken", "let it write checkpoints of its own"),
-    "terminal": ("it has a terminal or an input", "leave out `tty` and `stdin`"),
-    "probes": ("its probes would fail during a take or a restore", "remove the training container's probes"),
-    "sandbox": ("its pods have a setting with which they can't be saved", "leave that setting out"),
-    "shared-empty-dir": (
-        "it and a sidecar can write the same emptyDir",
-        "mount that with `readOnly: true` in one of them",
+    "other-gpus": ("it uses AMD GPUs, which are not supported", "rely on its own checkpoints"),
+    "terminal": ("it has a terminal or standard input", "remove `tty` and `stdin`"),
+    "probes": (
+        "its probes would fail during a snapshot or a restore",
+        "remove the training container's probes",
     ),
-    "init-system": ("its command must be pid 1", "give the training itself as the container's `command`"),
+    "sandbox": ("a setting of its pods prevents snapshots", "remove that setting"),
+    "shared-empty-dir": (
+        "it and a sidecar can both write to the same emptyDir",
+        "mount that volume with `readOnly: true` in one of them",
+    ),
+    "init-system": (
+        "its command must be pid 1",
+        "set the container's `command` to the training program itself",
+    ),
     "tasks-ended": (
-        "some of its pods have ended",
+        "some of its pods have terminated",
         "if its pods are independent, give its Job `backoffLimitPerIndex`",
     ),
-    "too-many": (f"it has more than {MOST_PODS} pods", "start one pod for each node"),
+    "too-many": (f"it has more than {MOST_PODS} pods", "start one pod per node"),
     "resuming": (
         "it is being saved or resumed",
-        "if that lasts, see whether all its pods have a node, and read their logs",
+        "if this persists, check that all its pods are scheduled, and read their logs",
     ),
     "needs-proof": (
-        "it waits, because it may still run on a silent node",
+        "it is waiting, because it may still be running on a node that does not answer",
         f"bring the node back; or power it off, and taint it with {OUT_OF_SERVICE}=nodeshutdown:NoExecute",
     ),
 }

@@ -147,7 +147,7 @@ class AutoMigration:
             blocker = Blocker(
                 "not-examined", "; ".join([*silent, *report.problems[-_MOST_PROBLEMS_SHOWN:]]), fix
             )
-            supervisor.report_obstacle(UNEXAMINED, _REASON, "a sick node may go unnoticed", blocker)
+            supervisor.report_obstacle(UNEXAMINED, _REASON, "an unhealthy node may go unnoticed", blocker)
         else:
             supervisor.reset_log_and_obstacles(UNEXAMINED)
 

@@ -1,4 +1,4 @@
-# Replaces `privileged` with what the agent uses: docs/reference/schedulers.md. List it under `components`.
+# Replaces `privileged` with what the agent uses: docs/reference/kubernetes.md. List it under `components`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

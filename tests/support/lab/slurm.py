@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.support.engine import eventually
 from tests.support.slurm import Slurm
 
-PAGE = Path(__file__).parents[3] / "docs/reference/slurm-scripts.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/recipes.md"
 JOB = """
 import itertools, os, signal, sys, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -10,7 +10,7 @@ from cw_snapshot.coordinator.policy.event_text import event_text
     [
         ({"event": "healed", "recover": {"lost_nodes": ["n1", "n2"]}}, "recovered from the loss of n1, n2"),
         ({"event": "lost", "evidence": ["n2 does not answer"]}, "down: n2 does not answer"),
-        ({"event": "healed", "migrate": {}}, "migrated off a sick node"),
+        ({"event": "healed", "migrate": {}}, "migrated off an unhealthy node"),
         ({"event": "error", "code": "c", "message": "a\n<!channel>"}, "error (c): a &lt;!channel&gt;"),
     ],
 )

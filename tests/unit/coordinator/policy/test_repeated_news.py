@@ -25,7 +25,7 @@ def count(ward: Ward, text: str) -> int:
 @pytest.mark.parametrize(
     ("trouble", "text"),
     [
-        ({"unread": {"a"}}, "a sick node may go unnoticed (not-examined): no readings from a"),
+        ({"unread": {"a"}}, "an unhealthy node may go unnoticed (not-examined): no readings from a"),
         ({"sick": set("acdefghij")}, "j: sick: a (nic)"),
         ({"sick": set("acdefghij")}, "not migrated (no-spares)"),
         ({"sick": {"a"}, "locked": True}, "the migration waits"),
