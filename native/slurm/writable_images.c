@@ -25,10 +25,21 @@ struct search {
 	int is_risky;
 };
 
-/* No pattern may repeat a group: fnmatch would recurse for each character, and a long word overflow the stack. */
+/* Only plain patterns: a release is linked with musl, whose fnmatch has no groups. */
 static int matches(const char *pattern, const char *word)
 {
-	return !fnmatch(pattern, word, FNM_EXTMATCH);
+	return !fnmatch(pattern, word, 0);
+}
+
+static int has_long_form(const char *word)
+{
+	return matches("--writable", word) || matches("--writable=true", word) || matches("*=--writable", word) ||
+	       matches("*=--writable=true", word);
+}
+
+static int is_subcommand(const char *word)
+{
+	return !strcmp(word, "exec") || !strcmp(word, "run") || !strcmp(word, "shell") || !strcmp(word, "start");
 }
 
 /* For example `-w` or `-cw`, among the short options that take no value. */
@@ -53,11 +64,11 @@ static void end_options(struct search *search)
 
 static void read_word(struct search *search, const char *word)
 {
-	int is_long_form = matches("--writable?(=true)", word) || matches("*=--writable?(=true)", word);
+	int is_long_form = has_long_form(word);
 
-	if (matches("@(APPTAINER|SINGULARITY)_WRITABLE=*", word))
+	if (matches("APPTAINER_WRITABLE=*", word) || matches("SINGULARITY_WRITABLE=*", word))
 		search->is_risky = 1;
-	if (matches("@(exec|run|shell|start)", word) && !search->may_be_value) {
+	if (is_subcommand(word) && !search->may_be_value) {
 		end_options(search);
 		search->is_in_options = 1;
 	} else if (!search->is_in_options) {
