@@ -21,7 +21,7 @@ markdown_extensions:
 nav:
   - Start:
       - README.md
-      - overview.md
+      - Overview: overview.md
       - tutorial.md
       - concepts.md
       - install.md

@@ -56,7 +56,7 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Point the links of a page to where their targets are in the site."""
+    """Point the links of a page to where their targets are in the site, and rank the page for the search."""
     place = page.file.src_uri
     if place == _OVERVIEW:
         source = PROJECT / "README.md"
@@ -65,7 +65,11 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     else:
         source = DOCS / place
     if not source.exists():  # source code, which has no links
+        # The search would show a whole file as one result, above the pages that explain it.
+        page.meta["search"] = {"exclude": True}
         return markdown
+    if place.startswith("internals/"):  # an operator who searches needs the guides first
+        page.meta["search"] = {"boost": 0.3}
 
     def relink(link: re.Match[str]) -> str:
         target = _target(source, link[0])

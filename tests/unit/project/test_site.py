@@ -24,9 +24,10 @@ def test_the_site_has_every_page_and_refuses_a_broken_link(tmp_path: Path) -> No
     done = build(PROJECT, "--site-dir", tmp_path / "site")
     assert done.returncode == 0, done.stderr
     searched = json.loads((tmp_path / "site/search/search_index.json").read_text())["docs"]
-    assert {"overview.html", "pilot/off.html", "reference/errors.html"} <= {
-        entry["location"] for entry in searched
-    }
+    locations = {entry["location"] for entry in searched}
+    assert {"overview.html", "pilot/off.html", "reference/errors.html"} <= locations
+    source_code = "source/deploy/prometheus-alerts.yaml.html"
+    assert (tmp_path / "site" / source_code).exists() and source_code not in locations
 
     small = tmp_path / "small"
     (small / "docs").mkdir(parents=True)
