@@ -6,6 +6,7 @@ the users.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -23,6 +24,8 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 _LEAST_GRACE = needed_grace(SaveCost(), has_handler=False)
 _PRIVATE_TMP_PLUGINS = ("JobContainerType", "NamespaceType")
 """The setting has the second name from Slurm 25.11 on."""
+_STALE_KILL_SECONDS = 70
+"""slurmctld repeats a failed message after 60 s (RPC_RETRY_INTERVAL), and up to a few seconds later."""
 _EARLY_EXIT = "a job that we don't protect and that exits at its SIGTERM ends as FAILED, and is not requeued"
 
 
@@ -106,7 +109,26 @@ def job_findings(configuration: Mapping[str, str]) -> list[Finding]:
         findings.append(
             Finding("slurm-accounting", Severity.WARNING, "sacct misses resumed tasks", evidence, fix)
         )
-    return findings
+    return findings + _requeue_delay_findings(configuration)
+
+
+def _requeue_delay_findings(configuration: Mapping[str, str]) -> list[Finding]:
+    """With a step manager, Slurm can kill a job that restarts on the same node within a minute.
+
+    The step manager ends KillWait seconds after the notice, which may be during the save. When srun then asks
+    to kill its step, slurmctld can't forward that. Its second try kills the step of the next attempt
+    (`job_step_signal` in src/stepmgr/stepmgr.c; seen with 24.11).
+    """
+    if "enable_stepmgr" not in configuration.get("SlurmctldParameters", ""):
+        return []
+    delay = re.search(r"requeue_delay=(\d+)", configuration.get("SchedulerParameters", ""))
+    delay = delay or re.search(r"cred_expire=(\d+)", configuration.get("AuthInfo", ""))
+    if delay is None or int(delay[1]) >= _STALE_KILL_SECONDS:
+        return []
+    what = "Slurm's step manager can kill a saved job that resumes on the same node within a minute"
+    name, _, _ = delay[0].partition("=")
+    fix = f"set {name}={_STALE_KILL_SECONDS} in slurm.conf. Every requeued job then waits that long"
+    return [Finding("slurm-requeue-delay", Severity.WARNING, what, delay[0], fix)]
 
 
 def preemption_findings(

@@ -25,6 +25,7 @@ GOOD = {
     "JobContainerType": "job_container/none",
     "KillWait": "30",
 }
+STEP_MANAGER = {"SlurmctldParameters": "enable_stepmgr"}
 PARTITIONS = """\
 PartitionName=main GraceTime={grace} PriorityTier=1 PreemptMode={mode}
 PartitionName=interactive GraceTime=0 PriorityTier=1 PreemptMode=OFF
@@ -80,6 +81,8 @@ def test_a_site_without_preemption_needs_no_grace_time(findings):
         ({"ProctrackType": "proctrack/pgid"}, "slurm-signals", "proctrack/pgid", "every job's tasks"),
         ({"SignalChildrenProcesses": "yes"}, "slurm-signals", "SignalChildren", "every job's tasks"),
         ({"JobAcctGatherType": "jobacct_gather/linux"}, "slurm-accounting", "linux", "Every job's MaxRSS"),
+        (STEP_MANAGER | {"AuthInfo": "cred_expire=30"}, "slurm-requeue-delay", "=30", "Every requeued job"),
+        (STEP_MANAGER | {"SchedulerParameters": "requeue_delay=5"}, "slurm-requeue-delay", "=5", "Every"),
     ],
 )
 def test_each_costly_setting_is_named_with_what_its_fix_does_to_other_jobs(
@@ -89,6 +92,18 @@ def test_each_costly_setting_is_named_with_what_its_fix_does_to_other_jobs(
     assert warning.code == code
     assert evidence in warning.evidence
     assert effect_on_others in warning.fix
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        STEP_MANAGER,
+        {"AuthInfo": "cred_expire=30"},
+        STEP_MANAGER | {"AuthInfo": "cred_expire=30", "SchedulerParameters": "defer,requeue_delay=90"},
+    ],
+)
+def test_an_early_restart_is_safe_without_a_step_manager_and_a_late_one_always(findings, settings):
+    assert warnings_in(findings(**settings)) == []
 
 
 def test_a_private_tmp_that_outlasts_the_grace_time_costs_nothing(findings):
