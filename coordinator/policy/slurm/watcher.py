@@ -18,6 +18,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from dataclasses import replace
+from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config.open_repository import open_repository
@@ -412,6 +413,7 @@ class SlurmWatcher:
             with isolate_job_errors(f"{job.name} of Slurm", self._problems.append):
                 record = self._tracker.follow(job, records.get(job.number), own_steps)
                 if rule.mode != "protect" and record.resumable:
-                    record = self._documents.change(record, SlurmJobRecord.give_up_saved_steps)
+                    give_up = partial(SlurmJobRecord.give_up_saved_steps, is_switched_off=fleet.is_off)
+                    record = self._documents.change(record, give_up)
                 selected.append(SelectedJob(job, rule, record, own_steps))
         return selected

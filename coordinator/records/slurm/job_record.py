@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
 from cw_snapshot.coordinator.records.commands import CommandDigests, digests_of
+from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
@@ -332,11 +333,12 @@ class SlurmJobRecord:
         self.is_doubtful = False
         self.is_over = False
 
-    def give_up_saved_steps(self) -> None:
+    def give_up_saved_steps(self, *, is_switched_off: bool = False) -> None:
         """Note that this attempt runs without protection. A later one must not go back behind its work."""
+        why = WHY_STARTED_ANEW if is_switched_off else "it has run without protection since its snapshot"
         for step in self.resumable:
             self._give_up(step, OutcomeCause.CHANGED)
-            self.why_anew = "it has run without protection since its snapshot"
+            self.why_anew = why
 
     def _abandon_all(self, why: str, cause: OutcomeCause) -> None:
         for step in self.unfinished:

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveSta
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
 from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.records.protection_switch import read_switch
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.store.typed import list_as
@@ -92,7 +93,8 @@ def count_missed_saves(documents: SlurmDocuments, record: SlurmJobRecord) -> Non
     """Count the steps that a preemption has ended before their saves had a result, as when their agent was
     away. Call it once the job has lost its nodes.
     """
-    if record.cause is not RequeueCause.PREEMPTION:
+    # While protection is off, no save is due.
+    if record.cause is not RequeueCause.PREEMPTION or read_switch(documents.store).is_off:
         return
     for step in record.running:
         save = record.saves.get(step.step)

@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.notice import (
 )
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
+from cw_snapshot.coordinator.records.protection_switch import read_switch
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.saves import change_save
@@ -135,7 +136,9 @@ def _count_missed_save(caller: CallingTask, record: SlurmJobRecord | None, job: 
         return
     step = record.running_step(caller.step.step)
     now = runtime.time()
-    if step and not (record.save or caller.facts.rank):
+    is_missed = step and not (record.save or caller.facts.rank)
+    # While protection is off, no save is due.
+    if step and is_missed and not read_switch(caller.documents.store).is_off:
         had_grace_time = now > job.preempted + _NO_GRACE_SECONDS
         cause = OutcomeCause.NOT_BEGUN if had_grace_time else OutcomeCause.SHORT_NOTICE
         counted = CountedOutcome(step.id, str(record.attempt), JobOutcome.NOT_SAVED, cause, now)
