@@ -208,6 +208,7 @@ def test_fifteen_commands_protect_an_unchanged_job(reader: Reader) -> None:
     scripts = re.sub(r"(?s)<<EOF.*?\nEOF", "", "".join(command for command, _ in set_up))
     assert len([*scripts.splitlines(), status]) == 15
     follow(reader, set_up)
+    assert "warning" not in reader.type("cw-snapshot cluster issue --all")
     reader.type("sed -i 's/start_after: 5m/start_after: 1s/' /etc/cw-snapshot/policy.yaml")
     reader.type("/opt/cw-snapshot/deploy/start-cluster")
     reader.type("cd /shared; sbatch --wrap 'srun sleep 600'; sbatch --no-requeue --wrap 'srun sleep 600'")

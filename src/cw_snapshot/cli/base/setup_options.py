@@ -96,8 +96,10 @@ def copy_command(folder: Path, kind: str, hosts: Collection[str] | None = None, 
     """
     source = quote(str(folder / kind)) + "/{}/"
     if kind == "etcd":
-        options = f"-rco --chown=etcd --rsync-path='mkdir -p {ETC} && rsync'"
-        return for_each(folder, kind, hosts, f"rsync {options} {source} {{}}:{ETC}/etcd/")
+        # The folder stays root's: on this machine it may also hold the files of all members.
+        options = f"-co --chown=etcd --rsync-path='install -d -o root -g etcd -m 750 {ETC}/etcd && rsync'"
+        files = source + "{ca.pem,etcd.pem,etcd.key,etcd.env}"
+        return for_each(folder, kind, hosts, f"rsync {options} {files} {{}}:{ETC}/etcd/")
     exclude = "" if new else "--exclude agent.env "
     return for_each(folder, kind, hosts, f"rsync -rc {exclude}{source} {{}}:{ETC}/")
 
