@@ -11,7 +11,7 @@ shown.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -130,7 +130,7 @@ def _assess(facts: StatusFacts, settings: Settings) -> StatusOverview:
         repository=redacted[repository],
         at=now,
         runner=facts.has_local_runner or facts.has_leader,
-        jobs=sorted(_with_verdicts(risks, fleet), key=by_urgency),
+        jobs=sorted(_with_verdicts(_with_pods_schedules(risks, facts.pods), fleet), key=by_urgency),
         unread=[*dict.fromkeys(redacted[text] for text in facts.read_errors)],
         prune_failure=redacted[facts.prune_failure],
         outages=[replace(outage, why=redacted[outage.why]) for outage in outages],
@@ -195,7 +195,19 @@ def _take_status(job: JobOverview) -> TakeStatus:
     return stats.take_status(job.id)
 
 
-def _with_verdicts(risks: list[Risk], fleet: FleetView | None) -> Iterator[Risk]:
+def _with_pods_schedules(risks: list[Risk], pods: FleetView | None) -> Iterator[Risk]:
+    """Drop the doubt about the schedule of a job in pods that is known to be protected.
+
+    Only the agent of rank 0 has the schedule, and `kubectl exec ds/agent` picks any agent.
+    """
+    protected = {ours for job in (pods.protected if pods else []) for ours in job.job_ids}
+    for risk in risks:
+        doubts_only_schedule = len(risk.reasons) == 1 and not risk.job.stats.schedule
+        is_settled = risk.level is RiskLevel.WATCH and doubts_only_schedule and risk.job.id in protected
+        yield replace(risk, level=RiskLevel.SAFE, reasons=[]) if is_settled else risk
+
+
+def _with_verdicts(risks: Iterable[Risk], fleet: FleetView | None) -> Iterator[Risk]:
     """Keep the list of our own jobs from calling one protected that the fleet's view does not."""
     jobs = fleet.jobs if fleet else []
     reasons = {ours: job.reason for job in jobs if job.code for ours in job.job_ids}

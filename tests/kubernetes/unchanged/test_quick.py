@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.kubernetes.cluster import until
+from tests.support.kubernetes.cluster import NODES, until
 from tests.support.kubernetes.disruptions import (
     assert_no_step_is_lost_or_repeated,
     assert_went_on_from_a_snapshot,
@@ -45,6 +45,8 @@ def test_an_unchanged_job_goes_on_after_a_preemption_and_a_nodes_death(labelled)
     assert team.events("Preempted")
     assert_no_step_is_lost_or_repeated(team, 2)
     team.wait_for_codes("")
+    for node in NODES:  # only the agent of rank 0 knows the schedule
+        assert "no schedule is known" not in team.site.status(node=node)
     other.wait_for_codes("no-retries")
     assert "backoffLimit is 0" in other.events("Unprotected")
     assert [record["generation"]["state"] for record in other.records()] == ["starting"], "it is not adopted"
