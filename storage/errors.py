@@ -324,7 +324,7 @@ class StoreNotPermittedError(StoreError):
 
 
 class StoreKeysError(StoreNotPermittedError):
-    """The S3 server of {store} did not accept the S3 credentials: {what}.
+    """The S3 server of {store} did not accept the S3 credentials ({what}).
 
     Fix: give the command and every agent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE. With an
     IAM role, check that the role's credential service answers on this node.

@@ -353,6 +353,8 @@ class PolicyRunner:
             executor = self.deps.executor(document)
         except CwError as error:
             self.deps.log(f"{error}\nthe previous policies still apply")
+            if self.deps.budgets:
+                self.deps.budgets.note_rejected_policy(error)
             return
         self._policies = document
         self._executor = executor

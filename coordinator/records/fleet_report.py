@@ -1,4 +1,6 @@
-"""What the leading policy runner publishes about its budgets, for the status and for the other runners.
+"""What the leading policy runner publishes about its budgets and its policy file.
+
+The status and the other runners read it.
 
 Times are seconds since 1970, sizes are bytes, and bandwidths are bytes a second.
 """
@@ -68,6 +70,8 @@ class FleetReport:
     storage: StorageUse | None = None
     needs: ProtectionNeeds | None = None
     interruptions: Interruptions | None = None
+    policy_error: str = ""
+    """Why the leader has rejected its edited policy file. It then still applies the previous one."""
     version: Literal[1] = 1
 
     def is_current(self, now: float) -> bool:

@@ -46,6 +46,15 @@ def test_a_jobs_node_takes_it_until_the_storage_budget_refuses(site):
     site.end_jobs()
     site.wait("they have ended", lambda: site.type("cw-snapshot rm --owner nobody --dry-run || true"))
     assert site.type("cw-snapshot rm --owner nobody").count("deleted") == 3
+    assert "uid:65534 has no snapshots" in site.type("! cw-snapshot rm --owner nobody 2>&1")
+
+
+def test_the_status_reports_a_rejected_policy_file_until_it_is_corrected(site):
+    site.write_policy()
+    site.type("echo 'bandwidth: 1K' >>/etc/cw-snapshot/policy.yaml")
+    site.wait("it warns", lambda: "'1K' is less than the minimum" in site.type("cw-snapshot cluster status"))
+    site.write_policy()
+    site.wait("the warning ends", lambda: "previous policies" not in site.type("cw-snapshot cluster status"))
 
 
 def test_the_switch_needs_no_runner_and_leaves_no_job_waiting(site):

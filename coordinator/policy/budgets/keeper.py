@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.redaction import Redactor
 from cw_snapshot.coordinator.policy.budgets import pilot
 from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
 from cw_snapshot.coordinator.policy.budgets.bandwidth import TakeDemand, needed_bandwidth
@@ -89,6 +90,7 @@ class BudgetEnforcer:
         self._storage: StorageUse | None = None
         self._inventory: StorageInventory | None = None
         self._interrupted: list[float] = []
+        self._policy_error = ""
         self._reported_at = -math.inf
         self._measured_at = -math.inf
 
@@ -97,8 +99,17 @@ class BudgetEnforcer:
         self._policy = document
         self._settings = settings
         self._inventory = None
+        self._policy_error = ""
         self._reported_at = -math.inf
         self._measured_at = -math.inf
+
+    def note_rejected_policy(self, error: CwError) -> None:
+        """Report until the next :meth:`set_policy` that an edited policy file was rejected.
+
+        Only the log would tell otherwise, and `helm upgrade` succeeds whatever the file says.
+        """
+        self._policy_error = Redactor().text(" ".join([error.message, *error.evidence[:1]]))
+        self._reported_at = -math.inf
 
     async def run(self) -> None:
         """Work until cancelled. A slow repository must not make the report stale, so each has a loop."""
@@ -170,7 +181,7 @@ class BudgetEnforcer:
         view = combined(*(fleet.view() for fleet in self._fleets))
         is_observing = view is not None and bool(view.observed)
         self._interrupted += [seconds for fleet in self._fleets for seconds in fleet.pop_interruptions()]
-        has_news = is_observing or self._interrupted or self._report
+        has_news = is_observing or self._interrupted or self._policy_error or self._report
         if not (policy.bandwidth or policy.storage_budget or has_news):
             return
         self._reported_at = runtime.monotonic()
@@ -186,6 +197,7 @@ class BudgetEnforcer:
             storage,
             self._needs(view) if view and is_observing else None,
             self._interruptions(earlier.interruptions, is_observing=is_observing),
+            self._policy_error,
         )
         self._admission.refused_owners = report.refused_owners
         publish_report(store, report)

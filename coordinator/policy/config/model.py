@@ -112,7 +112,7 @@ def _budget(value: Any) -> int:
     size = parse_size(value)
     # A small number lacks its unit, and would stop all takes.
     if size < 1 << 20:
-        raise ValueError(f"{value!r} is less than 1M; give a size with its unit, such as 10G")
+        raise ValueError(f"{value!r} is less than the minimum of 1M; a size without a unit is in bytes")
     return size
 
 

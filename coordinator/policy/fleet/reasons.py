@@ -149,7 +149,7 @@ SLURM_TEXTS = _COMMON_TEXTS | {
 KUBERNETES_TEXTS = _COMMON_TEXTS | {
     OBSERVED: (
         "it would be protected, but is only observed",
-        "label its namespace with cw-snapshot/protect=true, and set `unchanged_jobs: protect` in its policy",
+        "label its namespace with cw-snapshot/protect=true; its policy must not be in observing mode",
     ),
     "not-selected": (
         "no policy selects it",

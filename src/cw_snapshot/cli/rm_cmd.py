@@ -139,8 +139,9 @@ def _of_owner(repository: Repository, name: str) -> list[SnapshotRef]:
         snapshots = (commit for commit in commits if kind_of(commit) is EntryKind.SNAPSHOT)
         refs += [commit.ref for commit in snapshots if owner_of_commit(commit) == owner]
     if not refs:
-        error = SnapshotNotFoundError(token=f"of {owner}")
-        error.evidence.append("`cw-snapshot repo stats` lists the owners")
+        error = SnapshotNotFoundError(token=owner)
+        error.message = f"The owner {owner} has no snapshots."
+        error.fix = "`cw-snapshot repo stats` lists the owners."
         raise error
     return refs
 

@@ -28,6 +28,11 @@ def budget_lines(report: FleetReport) -> Iterator[str]:
 
 
 def budget_warnings(report: FleetReport) -> Iterator[str]:
+    if report.policy_error:
+        yield (
+            f"{report.policy_error.rstrip('.')}. The previous policies still apply, but a policy runner that "
+            "restarts will fail. Fix: correct the policy file"
+        )
     if report.lacks_bandwidth:
         yield (
             f"snapshots will be late: the jobs' intervals need {size_text(report.needed_bandwidth)}/s. Fix: "
