@@ -15,6 +15,8 @@ T = TypeVar("T")
 
 _WHILE_BUSY = timedelta(milliseconds=200)
 _NEXT_TRY = timedelta(seconds=1)
+_AGENT_RESTART = timedelta(seconds=10)
+"""For so long, an agent that does not answer may only be restarting. A wrapper waits as long for its own."""
 _TRANSIENT_FAILURES = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
 """The exit codes of failures that may not recur on the next take."""
 
@@ -26,12 +28,14 @@ def save_for_preemption(
     store, call it again.
 
     :param patience: for how long another take may begin.
-    :param most_failures: give up after this many failures. Waiting for another operation is no failure.
+    :param most_failures: give up after this many failures. Waiting for another operation is no failure,
+        and neither is waiting for an agent's restart.
     :raises CwError: why the last take did not succeed.
     """
     started_at = runtime.monotonic()
     last_logged = ""
     failures = 0
+    unreachable_since = None
     while True:
         try:
             return take()
@@ -42,7 +46,12 @@ def save_for_preemption(
             is_final = error.code in ("job-ended", "not-ended")
             may_pass = is_transient and not is_final and not causing_signal(error)
             retry_may_help = busy or may_pass
-            if not (busy or full):
+            is_restarting = False
+            if error.code == "node-unreachable":
+                if unreachable_since is None:
+                    unreachable_since = runtime.monotonic()
+                is_restarting = runtime.monotonic() - unreachable_since < _AGENT_RESTART.total_seconds()
+            if not (busy or full or is_restarting):
                 failures += 1
             if failures == most_failures:
                 raise

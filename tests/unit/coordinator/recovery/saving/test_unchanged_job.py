@@ -2,11 +2,13 @@
 
 import time
 from dataclasses import replace
+from datetime import timedelta
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
+from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.operations.requests import SaveTarget
 from cw_snapshot.coordinator.protocol.lifecycle.competing import SaveProgress
@@ -139,6 +141,19 @@ def test_a_take_that_fails_is_tried_three_times(job):
     state = job.save(60)
     assert (state.cause, state.evidence) == (OutcomeCause.TAKE_FAILED, "The repository is full.")
     assert job.events == ["pause"] * 3
+
+
+@pytest.mark.parametrize(("restart_seconds", "is_saved"), [(30, True), (0, False)])
+def test_a_save_outlasts_the_restart_of_an_agent_but_no_longer_absence(
+    job, monkeypatch, restart_seconds, is_saved
+):
+    def refuse_ten_times(_):
+        if len(job.events) <= 10:
+            raise NodeUnreachableError(node="n1", address="n1:7431", why="Connection refused")
+
+    monkeypatch.setattr(retries, "_AGENT_RESTART", timedelta(seconds=restart_seconds))
+    job.upload = refuse_ten_times
+    assert job.save(60).is_saved == is_saved
 
 
 def test_a_take_that_may_have_harmed_the_job_is_counted(job, monkeypatch):
