@@ -20,7 +20,7 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, ProcessGoneError
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, ProcessGoneError, has_ended
 
 _PAGEMAP_SCAN = 0xC0606610
 _ARG = struct.Struct("<12Q")
@@ -205,6 +205,10 @@ class Pagemap:
             self._fd = os.open(f"/proc/{pid}/pagemap", os.O_RDONLY | os.O_CLOEXEC)
         except (FileNotFoundError, ProcessLookupError) as error:  # ESRCH: a zombie has no memory
             raise ProcessGoneError(pid=pid) from error
+        except PermissionError as error:  # the files of a zombie belong to root
+            if has_ended(pid):
+                raise ProcessGoneError(pid=pid) from error
+            raise
         self._categories = supported_categories() if use_scan else 0
         """The page categories that PAGEMAP_SCAN knows here; 0 means that we read the file instead."""
         self._vector = np.empty((_REGIONS, 3), np.uint64)
