@@ -66,7 +66,7 @@ SCRIPTS = {
     "output of each task": f"{TWO}srun --output=task-%t.txt printenv SLURM_PROCID; cat task-?.txt",
     "unbuffered": "srun -u sh -c 'test -t 1; echo $?'",
     "exit trap": "set -e; trap 'echo cleaning $?' EXIT; srun false; echo never",
-    "background steps": "#SBATCH -n2\nsrun -Q -n1 --exact sh -c 'sleep 1; exit 2' 2>&- & srun -Q -n1 --exact true; wait $!",
+    "background steps": "#SBATCH -N1 -n2\nsrun -Q -n1 --exact sh -c 'sleep 1; exit 2' 2>&- & srun -Q -n1 --exact true; wait $!",
     "orphan": "(sleep 1; touch orphan) & disown; srun sh -c '(sleep 600 >&- 2>&- &)'; sleep 2; ls orphan",
     "kill 0": "trap 'echo trapped' TERM; sleep 600 & sleep 1; kill 0; wait; sleep 1",
     "kill on bad exit": f"{TWO}srun -K sh -c '[ $SLURM_PROCID = 0 ] && sleep 600; exit 6' 2>&-; [ $? != 0 ]",
