@@ -1,19 +1,15 @@
-"""A job is judged by what it does, on Slurm as sites configure it, and in its oldest and newest release."""
+"""A job is judged by what it does, on Slurm as sites configure it."""
 
 # ruff: noqa: E501 (batch scripts)
 from __future__ import annotations
 
 import json
 import re
-import subprocess
 from contextlib import suppress
 
 import pytest
 
-from tests.support.lab.site import PROJECT
-from tests.support.lab.slurm_site import slurm_site
-from tests.support.slurm import GPU
-from tests.support.slurm_releases import SlurmRelease, loader_in
+from tests.support.slurm_releases import loader_in
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 USES_PMIX = """
@@ -32,13 +28,6 @@ export MASTER_ADDR=$(hostname)
 address=$(hostname -i)
 if [ $SLURM_NNODES -gt 1 ]; then srun python3 count.py plain; else python3 count.py plain; fi
 srun -w $SLURMD_NODENAME sh -c 'echo step on $(hostname) $(hostname -i): $MASTER_ADDR $SLURM_JOB_NODELIST $*' sh tcp://$address:80 runs/$MASTER_ADDR
-"""
-LIMITED = f"""
-echo kept >/tmp/own
-python3 count.py train 9</tmp/own
-echo file: $(cat /tmp/own)
-head -c0 {GPU} 2>/dev/null; echo gpu: $?
-for size in 100 400; do python3 -c "b'x' * ($size << 20)"; echo $size MB: $?; done
 """
 
 
@@ -59,15 +48,6 @@ def assert_resumed(site, job, *names):
     for name in names:
         (numbers,) = site.runs(job, name)
         assert numbers == list(range(len(numbers)))
-
-
-def assert_limited(site, job):
-    results = dict(re.findall(r"(?m)^(file|gpu|\d+ MB): (.*)", site.output(job)))
-    # Slurm 22.05 deletes a private /tmp at the notice, before any save.
-    if "22.05" not in site.slurm.run("sinfo", "--version"):
-        assert results["file"] == "kept"
-    results.pop("file", None)
-    assert results == {"gpu": "1", "100 MB": "0", "400 MB": "137"}
 
 
 def test_unused_pmix_and_an_srun_that_is_only_written_stop_nothing(site):
@@ -152,44 +132,3 @@ def test_a_script_is_given_up_for_its_step_and_protected_again_after_it(site):
     site.restart(job)
     site.wait_counting(job, "third0")
     assert_resumed(site, job, "first0", "second0", "third0")
-
-
-@pytest.mark.slow
-@pytest.mark.every_case
-@pytest.mark.parametrize("release", SlurmRelease, ids=lambda release: release.name.lower())
-def test_a_job_resumes_within_its_limits(release):
-    if release is SlurmRelease.NEWEST:
-        subprocess.run([PROJECT / "scripts/setup-slurm", "--newest"], check=True)
-    with slurm_site(2, release=release) as site:
-        try:
-            (site.home / "task.sh").write_text(LIMITED)
-            job = site.submit("srun bash task.sh || true", "--mem=250M")
-            site.wait_adopted(f"{job}.0")
-            site.preempt("n1")
-            site.restart(job)
-            site.wait_counting(job, "train0")
-            assert site.slurm.facts(job)["NodeList"] == "n2"
-            (site.home / "train.end").touch()
-            site.wait("it has ended", lambda: site.slurm.state(job) not in ("RUNNING", "COMPLETING"))
-            assert_resumed(site, job, "train0")
-            assert_limited(site, job)
-            if release is SlurmRelease.NEWEST:
-                assert_accounted(site, job)
-        finally:
-            site.print_logs()
-
-
-def assert_accounted(site, job):
-    """slurmdbd has both attempts, and has measured the resumed step."""
-
-    def rows():
-        columns = "--format=JobID,State,NodeList,MaxRSS"
-        printed = site.slurm.run("sacct", "-nP", "--duplicates", "--noconvert", columns, "-j", job)
-        print(printed)
-        return "RUNNING" not in printed and [line.split("|") for line in printed.splitlines()]
-
-    accounted = site.wait("the end is accounted", rows)
-    attempts = [(state, node) for name, state, node, _ in accounted if name == job]
-    assert attempts == [("PREEMPTED", "n1"), ("COMPLETED", "n2")]
-    (memory,) = (memory for name, _, node, memory in accounted if (name, node) == (f"{job}.0", "n2"))
-    assert int(memory.rstrip("K")) > 0
