@@ -54,7 +54,8 @@ def test_the_policy_files_of_the_pilot_are_valid() -> None:
 def test_the_alerts_of_the_pilot_exist() -> None:
     rules = (PROJECT / "deploy/prometheus-alerts.yaml").read_text()
     named = {name for page in PILOT for name in re.findall(r"`((?:[A-Z][a-z]+){2,})`", page.read_text())}
-    assert named - set(re.findall(r"alert: (\w+)", rules)) == {"GraceTime"}
+    schedulers_terms = {"BeginTime", "GraceTime", "JobFileAppend", "RolledBack"}
+    assert named - set(re.findall(r"alert: (\w+)", rules)) == schedulers_terms
 
 
 def test_the_share_of_job_shapes_follows_from_their_tables() -> None:
