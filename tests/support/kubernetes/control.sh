@@ -23,7 +23,8 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --service-cluster-ip-range 1
 until kubectl get --raw /readyz &>/dev/null; do sleep 2; done
 common=(--kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0)
 kube-controller-manager "${common[@]}" --root-ca-file pki/ca.pem --node-monitor-grace-period 10m &>controllers.log &
-kube-scheduler "${common[@]}" &>scheduler.log &
+# The scheduler can miss that a pod's claim was bound, and would try that pod again only after five minutes.
+kube-scheduler "${common[@]}" --pod-max-in-unschedulable-pods-duration 15s &>scheduler.log &
 ip address add 10.93.0.10/32 dev switch
 coredns &>coredns.log &
 
