@@ -23,6 +23,8 @@ EXPLAINED = re.compile(
     r"""
     # What describes one job's processes and files.
       \.(environment|metadata|findings|sockets)\. | ^migrate.*\.outline\. | \.nproc_per_node$
+    # The real job's working directory is a temporary folder.
+    | \.needs_node$
     # Real ranks may happen to stand at one call, and a real survivor may have crashed.
     | reply\(target\) | ^recover.*\.running_(jobs|trees)$
     # The hollow cluster has etcd, several NICs, and a second survivor.

@@ -67,6 +67,7 @@ class HollowRank:
             "refusals": [],
             "verbs": False,
             "connects": True,
+            "simulates": True,
             "release": 22907,
             "settings": {},
             "address": self._address,
