@@ -126,11 +126,14 @@ said "the pause is longer"
 goes_on
 counted memory.events "oom 0"
 
-echo "### without memory.oom.group, shadows that outgrow the limit cost the snapshot"
-job "--memory 180m" loose 128
+echo "### without memory.oom.group, shadows that outgrow the limit unexpectedly cost one snapshot"
+job "--memory 180m" loose 128 0 0
 goes_on
 cw 5 take loose
 said "memory"
+goes_on
+cw 0 take loose
+said "The job rewrites much of its memory"
 goes_on
 
 echo "### a job that needs all of pids.max"

@@ -1,7 +1,8 @@
-/* writer MIB [CHILDREN]: rewrites every page of its memory in each round, and aborts if one is wrong.
+/* writer MIB [CHILDREN [INCREMENT]]: rewrites every page of its memory in each round, and aborts if one is wrong.
  *
  * A quarter of the memory is shared with a forked child until the parent writes to it, which it never does.
  * In each round it also needs CHILDREN more tasks for a moment, and aborts if it can't have them.
+ * Each round adds INCREMENT, by default 1, to a word of each page. With 0, the pages are written but never change.
  */
 #include <assert.h>
 #include <stdint.h>
@@ -44,10 +45,11 @@ int main(int argc, char **argv)
 	if (!fork())
 		for (;;)
 			pause();
-	uint64_t *own = filled(3 * quarter);
+	volatile uint64_t *own = filled(3 * quarter);
+	uint64_t increment = argc > 3 ? atoi(argv[3]) : 1;
 	for (uint64_t round = 1;; round++) {
 		for (size_t at = 0; at < 3 * quarter; at += STEP)
-			assert(own[at]++ == at + round);
+			assert((own[at] += increment) == at + 1 + round * increment);
 		for (size_t at = 0; at < quarter; at += STEP)
 			assert(inherited[at] == at + 1);
 		need_tasks(argc > 2 ? atoi(argv[2]) : 0);
