@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import random
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -94,6 +95,18 @@ class PacedTraining(Cluster):
         assert by_step(self.out) == by_step(reference)
 
 
+@pytest.fixture
+def memory_for_model(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Run one test with distilgpt2 at a time. Its ranks, mirrors and shadows need about 12 GiB, so two such
+    tests would exhaust a machine with 24 GiB.
+    """
+    with (tmp_path_factory.getbasetemp().parent / "sharded-distilgpt2.lock").open("w") as lock:
+        if model != "tiny":
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@pytest.mark.usefixtures("memory_for_model")
 @pytest.mark.parametrize("model", ["tiny", "distilgpt2"])
 @pytest.mark.parametrize("framework", ["fsdp2", "zero-redundancy", "deepspeed"])
 def test_no_step_is_lost(engine, make_lab, framework, model):
