@@ -24,6 +24,7 @@ from tests.support import real_nccl
 from tests.support.engine import COMMAND, Engine, consecutive, eventually
 from tests.support.gpu_verdicts import store_verdict
 from tests.support.lab.gpu_cluster import GpuCluster, gpu_cluster
+from tests.support.lab.site import unshare_for_slurmd
 from tests.support.lab.slurm import JOB, PAGE, numbers, start_now, wait_numbers
 from tests.support.slurm import Slurm
 from tests.support.users import Users, becoming
@@ -159,7 +160,7 @@ def test_the_user_socket_and_a_private_tmp(lasting: Path) -> None:
     # The job's /tmp hides a checkout below /tmp. So slurmd has it elsewhere too, and the job mounts that.
     checkout, aside = str(Path(__file__).parents[2]), str(lasting / "checkout")
     mounting = ["sh", "-ec", 'mkdir -p "$1"; mount --no-mtab --bind "$0" "$1"; shift; exec "$@"']
-    enter = {f"cw{os.getpid()}": ["unshare", "--mount", *mounting, checkout, aside]}
+    enter = {f"cw{os.getpid()}": [*unshare_for_slurmd(), *mounting, checkout, aside]}
     with ExitStack() as stack:
         stack.callback((engine := Engine(lasting)).clean_up)
         stack.callback((slurm := Slurm(lasting / "slurm", "cgroup", private_tmp=True, enter=enter)).end)

@@ -21,6 +21,7 @@ from cw_snapshot.lab.topology import LabTopology
 from tests.support import slurm_cgroups
 from tests.support.containers.yard import Yard
 from tests.support.engine import eventually
+from tests.support.lab.site import unshare_for_slurmd
 from tests.support.slurm_releases import SlurmRelease
 
 _FOREIGN = ("SLURM_", "SBATCH_", "SALLOC_", "SRUN_", "SQUEUE_", "SINFO_", "SCANCEL_", "SCONTROL_")
@@ -176,7 +177,7 @@ class Slurm:
                 )
             )
         if private_tmp and not enter:  # what slurmd mounts then goes away with it
-            self._enter = {node: [*words, "unshare", "--mount"] for node, words in self._enter.items()}
+            self._enter = {node: [*words, *unshare_for_slurmd()] for node, words in self._enter.items()}
         if accounting:
             if slurm_cgroups.can_measure():
                 lines.append("JobAcctGatherType=jobacct_gather/cgroup\n")

@@ -75,6 +75,13 @@ def _cpu_with_lowest_namespace_ids() -> int:
         return min(zip(pool.map(next_id, cpus), cpus, strict=True))[1]
 
 
+def unshare_for_slurmd(*options: str) -> list[str]:
+    """Return the words that run a command in a mount namespace in which job_container/tmpfs works."""
+    first_cpu = ["taskset", "-c", str(_cpu_with_lowest_namespace_ids())]
+    all_cpus = ["taskset", "-c", ",".join(map(str, os.sched_getaffinity(0)))]
+    return [*first_cpu, "unshare", "--mount", *options, *all_cpus]
+
+
 class Site:
     """Machines in network namespaces. They end with the lab that has the namespaces.
 
@@ -96,20 +103,10 @@ class Site:
         (folder / "environment").write_text("".join(f"{k}={v}\n" for k, v in environment.items()))
         (folder / "hosts").write_text(hosts)
         self._first: dict[str, subprocess.Popen[bytes]] = {}
-        all_cpus = ",".join(map(str, os.sched_getaffinity(0)))
         for name, network in machines.items():
             for part in ("layers", "state"):
                 (folder / name / part).mkdir(mode=0o700, parents=True)
-            apart = ["unshare", "--uts", "--mount", "--propagation=slave"]
-            apart = [
-                "taskset",
-                "-c",
-                str(_cpu_with_lowest_namespace_ids()),
-                *apart,
-                "taskset",
-                "-c",
-                all_cpus,
-            ]
+            apart = unshare_for_slurmd("--uts", "--propagation=slave")
             line = [*network, *apart, "bash", "-c", _BOOT, "boot", name, folder / name]
             first = self._first[name] = subprocess.Popen(line, stdout=subprocess.PIPE, start_new_session=True)
             assert first.stdout and first.stdout.readline() == b"up\n"
