@@ -56,6 +56,16 @@ def start_profile() -> Callable[[Path], None]:
     return write
 
 
+def _skip_takes_after_healing() -> None:
+    """Keep the policy runner from taking a snapshot of a job that it has just recovered or migrated.
+
+    That take would begin just as the step `heal` ends, so that its cost would count in some runs only.
+    """
+    from cw_snapshot.coordinator.policy.healing.healer import Healer
+
+    Healer.healed_at = lambda *_: None
+
+
 def _role_of(arguments: Sequence[str]) -> str:
     if ROLE in os.environ:
         return os.environ[ROLE]
@@ -69,10 +79,13 @@ def main() -> None:
 
     del sys.argv[0]
     module, *arguments = sys.argv
-    meter = meters.register(_role_of(arguments))
+    role = _role_of(arguments)
+    meter = meters.register(role)
     scenario = Scenario.current()
     limits.stretch(scenario)
     measure_children()
+    if role == "runner":
+        _skip_takes_after_healing()
     name = arguments[0] if module == "cw_snapshot.cli" else module.rpartition(".")[2]
     if scenario.messages:
         from benchmarks.hollow import messages  # a measurement should not pay for it
