@@ -126,7 +126,7 @@ class Demo:
             if time.monotonic() - last_line > LONGEST_SILENCE.total_seconds():
                 last_line = time.monotonic()
                 has_begun = any(self.lines(out).values())
-                print(f"waiting for {what}: {'it trains' if has_begun else 'it is starting'}", flush=True)
+                print(f"waiting for {what}: the job is {'training' if has_begun else 'starting'}", flush=True)
             if (now := sum(file.stat().st_size for file in out.glob("losses.*"))) != written:
                 written, since = now, time.monotonic()
             if time.monotonic() - since > PATIENCE.total_seconds():
@@ -245,7 +245,8 @@ def compare(reference: Losses, before: Losses, after: Losses) -> int:
     """Print the losses side by side; returns how many differ."""
     both = sorted(before.keys() & after.keys())
     shown = [*both[:2], *both[len(both) // 2 : len(both) // 2 + 2], *sorted(after)[-1:]]
-    print(f"\n{'rank':>4} {'step':>5}  {'undisturbed':22} {'before the kill':22} after the restore")
+    print("\n-- some of the losses, from before n1 and n5 were killed and after the restore on n3 and n4")
+    print(f"{'rank':>4} {'step':>5}  {'undisturbed':22} {'before the kill':22} after the restore")
     for key in shown:
         # repr() has the fewest digits that tell two floats apart, so equal texts still mean equal bits.
         row = [
@@ -290,9 +291,10 @@ def lose_a_node(demo: Demo, out: Path) -> None:
     replay = demo.command("recover", JOB, "--spares", "n2", "--assume-dead", "n4", "--json")["same_step"]
     if replay["steps_lost"] != 0:
         raise DemoError(f"the recovery has lost steps: {replay['reason']}")
-    print(f"no step is lost: n4 died after step {replay['step']}, and the job goes on from there")
+    print(f"no step is lost: n4 died after step {replay['step']}, and the job resumes from there")
     if replay["skipped_steps"]:
-        print(f"it took n3's weights instead of computing the last {replay['skipped_steps']} steps again")
+        skipped = replay["skipped_steps"]
+        print(f"it recomputed the first steps since the snapshot, then skipped {skipped} with n3's weights")
 
 
 def show(demo: Demo, stack: ExitStack) -> None:
@@ -337,8 +339,8 @@ def show(demo: Demo, stack: ExitStack) -> None:
     moved = stack.enter_context(moved_aside(files))
     strangers = stack.enter_context(occupied(pids))
     print(
-        f"killed {len(pids)} processes; gave {strangers} of their PIDs to other processes; "
-        f"removed {moved} files of shared memory"
+        f"killed the {len(pids)} processes on these nodes, and removed {moved} files of shared memory\n"
+        f"started {strangers} idle processes with their PIDs, since PIDs may be in use on a new node"
     )
     dead = ["--assume-dead", "n1", "--assume-dead", "n5"]
     restoring = time.monotonic()
@@ -363,7 +365,7 @@ def show(demo: Demo, stack: ExitStack) -> None:
         f"\n{len(after)} losses after the restore, steps {steps[0]} to {steps[-1]}; "
         f"{again} of these losses were also computed before the kill"
     )
-    print(f"the demo took {time.monotonic() - begin:.0f} s")
+    print(f"the demo took {time.monotonic() - begin:.0f} s, and removes its nodes as it exits")
     print("every loss and the final weights, compared bit by bit with the undisturbed run:")
     print("identical")
 
