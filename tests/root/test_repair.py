@@ -72,5 +72,5 @@ def test_the_cause_of_a_death_is_known_although_cw_init_is_slow(engine, number, 
     stop_wholly(record.init)
     os.kill(root, number)
     eventually("it has died", lambda: procfs.has_ended(root))
-    threading.Timer(0.2, os.kill, [record.init, signal.SIGCONT]).start()
+    threading.Timer(4, os.kill, [record.init, signal.SIGCONT]).start()
     assert killed_on_purpose(record) == meant

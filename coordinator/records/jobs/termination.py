@@ -17,7 +17,10 @@ from cw_snapshot.snapshot.kernel.net import abortive_close
 from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
 
 _POLL_SECONDS = 0.05
-_STATUS_TIME = timedelta(seconds=2)
+_STATUS_TIME = timedelta(seconds=30)
+"""How long the exit status of a dead root process may take to be recorded. The kernel first frees the
+process's memory, and in a container the status then passes through the agent. Either can take many seconds.
+"""
 
 
 class JobNotStoppedError(CwError):
@@ -123,7 +126,8 @@ def killed_on_purpose(record: JobRecord) -> bool:
     """Return whether a job whose root process has just died was killed rather than ending by itself: the root
     died of SIGKILL or SIGTERM, or cw-init has recorded no exit status.
 
-    Waits up to two seconds for cw-init to write that status.
+    Waits for that status while cw-init is alive. Otherwise a crash on a busy node would pass for a kill, and
+    a GPU driver that ends jobs would not be blamed.
     """
     view = wait_for_status(record, _STATUS_TIME)
     return view.state is not JobState.ENDED or view.signal in (signal.SIGKILL, signal.SIGTERM)
