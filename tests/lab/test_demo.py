@@ -120,7 +120,9 @@ def test_an_interrupted_demo_leaves_nothing(demo_module: ModuleType, tmp_path: P
         while not files:
             assert demo.poll() is None
             time.sleep(0.1)
-            files = demo_module.shared_memory_files(seen.processes())
+            mapped = demo_module.shared_memory_files(seen.processes())
+            # Wait for the training's files. If a take is killed, the next one removes its work folder.
+            files = {file for file in mapped if not str(file).startswith("/dev/shm/cw-snapshot-")}
         demo.terminate()
         assert demo.wait() == 128 + signal.SIGTERM
     assert not (labs.FOLDER / seen.lab).exists()
