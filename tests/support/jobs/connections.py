@@ -42,7 +42,7 @@ def wait(seconds: float) -> None:
     until = (last := time.monotonic()) + seconds
     while last < until:
         time.sleep(0.002)
-        if (now := time.monotonic()) - last > 0.05:
+        if (now := time.monotonic()) - last > 0.01:  # plain criu can need less than 0.05 s
             print(f"stall {now:.6f} {(now - last) * 1e6:.0f}")
         last = now
 
