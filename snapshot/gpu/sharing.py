@@ -15,6 +15,7 @@ from enum import IntEnum
 from pathlib import PurePosixPath
 
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.deleted_names import original_path
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
 
 _LIBRARY = "libcwnccl.so"
@@ -66,7 +67,7 @@ def shared_objects(pid: int, mappings: Iterable[procfs.Mapping]) -> list[SharedO
     :raises OSError: its memory can't be read, for example because it has exited.
     """
     for mapping in mappings:
-        name = PurePosixPath(mapping.name.removesuffix(" (deleted)")).name
+        name = PurePosixPath(original_path(mapping.name)).name
         if name != _LIBRARY or not mapping.perms.startswith("rw"):
             continue
         writable_data = bytearray(min(mapping.size, _MAX_DATA_BYTES))

@@ -269,11 +269,6 @@ class RestoredFiles:
             self.records = [self._container_writes.as_written(record) for record in self.records]
 
         projected_volumes.rename(images, self._moved)
-        ghosts.make_names_unique(images, tree)
-        self._recreated = recreated_files.RecreatedFiles(images, access, own)
-        self._recreated.adapt_images()
-        self._ghosts = ghosts.temporary_names(images, root)
-        ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
 
         our_edits = self._apply(from_store, tag, own, notes, by_owner=False)
         owners_edits = access.call(lambda: self._apply(from_store, tag, own, notes, by_owner=True))
@@ -285,6 +280,13 @@ class RestoredFiles:
             edit_images(images, {file_id: ImageEdit(copy.path) for file_id, copy in copies.items()})
         else:
             self._library_copies.write_copies(self.decisions, write_file, images)
+
+        # Where a deleted file is recreated depends on the folders that now exist.
+        ghosts.make_names_unique(images, tree, root)
+        self._recreated = recreated_files.RecreatedFiles(images, access, own)
+        self._recreated.adapt_images()
+        self._ghosts = ghosts.temporary_names(images, root)
+        ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
 
         notes += repairs.before_restore(images, root)
         self._watch_substitutes = watches.substitutes(images, root)

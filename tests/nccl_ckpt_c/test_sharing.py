@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import shutil
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
@@ -112,6 +112,12 @@ def table(pid: int) -> list[SharedObjects]:
 
 def counts(rank: Rank) -> Counter[SharingKind]:
     return Counter({row.kind: row.count for row in table(rank.process.pid)})
+
+
+def test_the_table_is_found_after_an_upgrade_and_a_restore(rank: Rank) -> None:
+    pid = rank.process.pid
+    renamed = [replace(one, name=f"{one.name}.cw-4f2a91c0 (deleted)") for one in procfs.mappings(pid)]
+    assert shared_objects(pid, renamed) == table(pid)
 
 
 def library(folder: Path, name: str, source: str, *options: str) -> Path:

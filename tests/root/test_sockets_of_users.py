@@ -115,7 +115,8 @@ def test_a_user_restores_them_in_any_folder_of_theirs(engine: Engine, project: P
         ("whole", "relative"), ALICE.pw_uid
     )
     held = set(open_files(engine.root("job")))
-    assert {f"{project}/files/{name} (deleted)" for name in ("file", "fifo", "folder")} <= held
+    assert {f"{project}/files/{name} (deleted)" for name in ("file", "fifo")} <= held
+    assert any(name.startswith(f"{project}/files/folder.cw-") for name in held)
     assert changed(project.parent) == before, "root's deleted file came back elsewhere"
     assert not list(engine.state.rglob("cw-deleted.*"))
 

@@ -96,13 +96,18 @@ def test_deleted_files_and_folders_and_a_restore_that_failed(engine: Engine) -> 
     ports = engine.wait_lines("unlinked", 5)[0]
     engine.take("unlinked")
     engine.stop("unlinked")
-    stale = [path.with_name(f"deleted.cr.{number}.ghost") for number in (1, 2, 3)]
+    engine.restore("latest:unlinked")
+    # The folder's new name has its number. That of the file is next to it.
+    cwd = os.readlink(f"/proc/{engine.root('unlinked')}/cwd")
+    number = int(cwd.removeprefix(f"{folder}.cw-").removesuffix(" (deleted)"), 16)
+    engine.stop("unlinked")
+    stale = [path.with_name(f"deleted.cr.{number + step:x}.ghost") for step in (-1, 0, 1)]
     for ghost in stale:
         ghost.touch()
     before = len(engine.log("unlinked"))
     engine.restore("latest:unlinked")
     assert consecutive(engine.wait_lines("unlinked", 5)[before:])
-    assert not folder.exists()
+    assert not list(engine.folder.glob("folder*"))
     assert not path.exists()
     assert len([ghost for ghost in stale if ghost.exists()]) == 2, "only its own is removed"
     engine.take("unlinked")

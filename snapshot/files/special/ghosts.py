@@ -11,6 +11,7 @@ import os
 import shutil
 import stat
 import struct
+import zlib
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -20,7 +21,8 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, stat_path
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, exists, open_path, stat_path
+from cw_snapshot.snapshot.kernel.deleted_names import original_path, restore_suffix
 
 _GHOST = 1
 """The `remap_type` with which criu marks a deleted file whose bytes are in its images
@@ -33,6 +35,14 @@ _MAGIC = struct.pack("<II", 0x54564319, 0x52583605)
 (criu/include/magic.h).
 """
 _SIZE = struct.Struct("<I")
+
+_FIRST_UNIQUE_NUMBER = 1 << 30
+_UNIQUE_NUMBERS = 1 << 29
+"""The range in which a restore numbers deleted files. It is above the numbers in a snapshot, and below bit
+31, which criu once used as a flag.
+"""
+_MAX_NAME_BYTES = 255 - len(restore_suffix(0)) - len(".cr.00000000.ghost")
+"""The longest name that stays within NAME_MAX with our suffix and criu's."""
 
 
 def write_image(folder: Path, number: int, file: Path) -> None:
@@ -104,27 +114,63 @@ def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
     return [nearest_folder(path, root) / path.name for path in paths]
 
 
-def make_names_unique(folder: Path, tree: int) -> None:
-    """In criu's images, add a suffix for this tree to the paths of its deleted files. criu briefly recreates
-    each deleted file at its old path, so trees that share a file system would otherwise collide there.
+def make_names_unique(folder: Path, tree: int, root: Root) -> None:
+    """Edit criu's images so that their restore creates no path for a deleted file that another restore may
+    create at the same time.
 
-    :param tree: the tree's number in the job; tree 0 keeps its paths.
+    Trees and jobs that share a file system often hold the same deleted file, such as a library that was
+    updated. criu creates it under a temporary name that contains its number, and then links it at its old
+    path for a moment. So each file gets a number that no other snapshot or tree uses. A file that can't keep
+    its path gets that number as a suffix, in the nearest folder that exists: `/opt/gone/libm.so` becomes
+    `/opt/libm.so.cw-4f2a91c0`.
+
+    :param tree: the tree's number in the job. Only tree 0 may keep paths, since all trees link at once.
     """
-    if not tree:
+    numbers = _renumber(folder, tree)
+    if not numbers:
         return
-    deleted = images.remapped(folder)
-    if not deleted:
-        return
-    suffix = f".tree{tree}"
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     for entry in entries:
-        reg = entry.reg
-        if entry.id not in deleted or not stat.S_ISREG(reg.mode):
+        path = Path(absolute(entry.reg.name))
+        if entry.id not in numbers or not entry.HasField("reg") or str(path).startswith(KERNEL_FS_PREFIXES):
             continue
-        # A name that is not UTF-8 comes as bytes, and can't be written back.
-        if isinstance(reg.name, str) and not absolute(reg.name).startswith(KERNEL_FS_PREFIXES):
-            reg.name = reg.name.removesuffix(suffix) + suffix
+        number = numbers[entry.id]
+        if tree == 0 and _can_keep_path(path, read_header(folder, number).mode, root):
+            continue
+        name = os.fsencode(original_path(path.name))[:_MAX_NAME_BYTES].decode(errors="ignore")
+        new_path = nearest_folder(path, root) / (name + restore_suffix(number))
+        # A folder's name that is not UTF-8 can't be written into the images.
+        with suppress(UnicodeEncodeError):
+            entry.reg.name = str(new_path).encode()
     images.store(folder / "files.img", entries)
+
+
+def _renumber(folder: Path, tree: int) -> dict[int, int]:
+    """Give the images of deleted files numbers that depend on the dump and the tree, and return the new
+    :func:`ghost_ids`. Each restore of a snapshot gets the same numbers, and so finds what a killed one left.
+    """
+    old_numbers = sorted(set(ghost_ids(folder).values()))
+    if not old_numbers:
+        return {}
+    first = _FIRST_UNIQUE_NUMBER + zlib.crc32(f"{images.run_id(folder)} {tree}".encode()) % _UNIQUE_NUMBERS
+    new_numbers = {old: first + index for index, old in enumerate(old_numbers)}
+    for old, new in new_numbers.items():
+        _image(folder, old).rename(_image(folder, new))
+    remaps = images.load(folder / "remap-fpath.img", "remap_file_path", "remap_file_path_entry")
+    for remap in remaps:
+        if remap.remap_type == _GHOST:
+            remap.remap_id = new_numbers[remap.remap_id]
+    images.store(folder / "remap-fpath.img", remaps)
+    return ghost_ids(folder)
+
+
+def _can_keep_path(path: Path, mode: int, root: Root) -> bool:
+    """Return whether criu can recreate a deleted file at its old path while other jobs do the same."""
+    # criu would create a missing or deleted folder, and fail to remove it while another restore uses it.
+    if stat.S_ISDIR(mode) or not _is_folder(path.parent, root):
+        return False
+    # criu has one other name to try (`PATH.cr_link`). It must stay free for a job that links at that moment.
+    return not exists(path, root) and len(os.fsencode(path.name)) <= _MAX_NAME_BYTES
 
 
 def nearest_folder(path: Path, root: Root) -> Path:

@@ -25,6 +25,7 @@ from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore, se
 from cw_snapshot.snapshot.gpu.nccl.control import settings_of
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.deleted_names import original_path
 
 _FORGETS_ITS_PLUGIN = range(22700, 23003)
 """The NCCL versions, numbered as by ncclGetVersion, in which a job can lose its net plugin in a take. They
@@ -133,7 +134,7 @@ def _lost_plugin(
         return ""
     pid = status["pid"]
     files = {
-        PurePosixPath(mapping.name.removesuffix(" (deleted)")): mapping
+        PurePosixPath(original_path(mapping.name)): mapping
         for mapping in procfs.mappings(pid)
         if mapping.inode
     }
