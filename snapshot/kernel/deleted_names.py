@@ -1,6 +1,6 @@
 """The names under which /proc shows a job's deleted files.
 
-The kernel appends ` (deleted)`. A restore may have added a suffix before that, to keep apart the restores
+The kernel appends ` (deleted)`. A restore adds a suffix before that, to keep apart the restores
 that recreate the same file (snapshot/files/special/ghosts.py).
 """
 
@@ -12,8 +12,8 @@ _SUFFIXES = re.compile(r"(\.cw-[0-9a-f]{8})?( \(deleted\))?\Z")
 
 
 def restore_suffix(number: int) -> str:
-    """Return the suffix that a restore adds to the name of the deleted file with this number."""
-    return f".cw-{number:08x}"
+    """Return the suffix that a restore adds to a deleted file's name, made of a number's low 32 bits."""
+    return f".cw-{number % 2**32:08x}"
 
 
 def original_path(shown: str) -> str:

@@ -282,10 +282,11 @@ class RestoredFiles:
             self._library_copies.write_copies(self.decisions, write_file, images)
 
         # Where a deleted file is recreated depends on the folders that now exist.
-        ghosts.make_names_unique(images, tree, root)
+        # The folder above `own` names the job, and is the same in each attempt to restore it.
+        unique_paths = ghosts.make_names_unique(images, f"{own.parent} {tree}", root)
         self._recreated = recreated_files.RecreatedFiles(images, access, own)
         self._recreated.adapt_images()
-        self._ghosts = ghosts.temporary_names(images, root)
+        self._ghosts = [*ghosts.temporary_names(images, root), *unique_paths]
         ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
 
         notes += repairs.before_restore(images, root)

@@ -17,8 +17,9 @@ from tests.support.open_files import open_files
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
-_COUNT = 150
+_COUNT = 120
 """So many of each kind that two restores overlap."""
+_NOT_UTF8 = os.fsdecode(b"caf\xe9")
 HOLDS = """
 import itertools, os, pathlib, stat, sys, time
 paths = sorted(pathlib.Path(sys.argv[1]).glob("**/held-*"))
@@ -37,17 +38,18 @@ def make_file(path: Path) -> None:
 
 def install(top: Path) -> None:
     for number in range(_COUNT):
-        for folder in ("gone/below", "deleted", "replaced"):
+        for folder in ("gone/below", "deleted", "replaced", f"{_NOT_UTF8}/gone"):
             make_file(top / folder / f"held-{number}")
         os.mkfifo(top / f"deleted/held-fifo-{number}")
         (top / f"gone/below/held-folder-{number}").mkdir()
     make_file(top / "deleted" / "held-".ljust(255, "x"))
-    make_file(top / os.fsdecode(b"gone/caf\xe9/held-caf\xe9"))
+    make_file(top / f"deleted/held-{_NOT_UTF8}")
 
 
 def upgrade(top: Path) -> None:
     """Delete and replace files as a package manager does."""
     shutil.rmtree(top / "gone")
+    shutil.rmtree(top / _NOT_UTF8 / "gone")
     for path in top.glob("*/held-*"):
         path.unlink()
     for number in range(_COUNT):

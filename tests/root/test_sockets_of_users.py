@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.session import CriuSession
+from cw_snapshot.snapshot.kernel.deleted_names import original_path
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.support.criu_variants import Variant, criu_of
@@ -114,9 +115,8 @@ def test_a_user_restores_them_in_any_folder_of_theirs(engine: Engine, project: P
     assert {path.name: path.stat().st_uid for path in project.glob("*/*")} == dict.fromkeys(
         ("whole", "relative"), ALICE.pw_uid
     )
-    held = set(open_files(engine.root("job")))
-    assert {f"{project}/files/{name} (deleted)" for name in ("file", "fifo")} <= held
-    assert any(name.startswith(f"{project}/files/folder.cw-") for name in held)
+    held = {original_path(name) for name in open_files(engine.root("job")) if name.endswith(" (deleted)")}
+    assert {f"{project}/files/{name}" for name in ("file", "fifo", "folder")} <= held
     assert changed(project.parent) == before, "root's deleted file came back elsewhere"
     assert not list(engine.state.rglob("cw-deleted.*"))
 

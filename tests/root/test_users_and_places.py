@@ -16,6 +16,7 @@ from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.support.engine import COUNTER, Engine, consecutive, eventually, whole_lines
+from tests.support.open_files import open_files
 from tests.support.root.users_and_places import PYTHON
 from tests.support.taken_connection import CONNECT, taken_by_stranger
 
@@ -97,18 +98,18 @@ def test_deleted_files_and_folders_and_a_restore_that_failed(engine: Engine) -> 
     engine.take("unlinked")
     engine.stop("unlinked")
     engine.restore("latest:unlinked")
-    # The folder's new name has its number. That of the file is next to it.
-    cwd = os.readlink(f"/proc/{engine.root('unlinked')}/cwd")
-    number = int(cwd.removeprefix(f"{folder}.cw-").removesuffix(" (deleted)"), 16)
+    shown = (name.removesuffix(" (deleted)") for name in open_files(engine.root("unlinked")))
+    (link,) = (Path(name) for name in shown if name.startswith(f"{path}.cw-"))
     engine.stop("unlinked")
-    stale = [path.with_name(f"deleted.cr.{number + step:x}.ghost") for step in (-1, 0, 1)]
-    for ghost in stale:
-        ghost.touch()
+    stale = [link.with_name(f"{link.name}.cr.{number}.ghost") for number in (1, 2, 3)]
+    for leftover in (link, *stale):
+        leftover.touch()
     before = len(engine.log("unlinked"))
     engine.restore("latest:unlinked")
     assert consecutive(engine.wait_lines("unlinked", 5)[before:])
     assert not list(engine.folder.glob("folder*"))
     assert not path.exists()
+    assert not link.exists()
     assert len([ghost for ghost in stale if ghost.exists()]) == 2, "only its own is removed"
     engine.take("unlinked")
     engine.stop("unlinked")

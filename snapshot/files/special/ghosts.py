@@ -8,6 +8,7 @@ mkreg_ghost); if the folder is gone, it uses the nearest ancestor (trim_last_par
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import stat
 import struct
@@ -21,7 +22,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, exists, open_path, stat_path
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, stat_path
 from cw_snapshot.snapshot.kernel.deleted_names import original_path, restore_suffix
 
 _GHOST = 1
@@ -36,11 +37,6 @@ _MAGIC = struct.pack("<II", 0x54564319, 0x52583605)
 """
 _SIZE = struct.Struct("<I")
 
-_FIRST_UNIQUE_NUMBER = 1 << 30
-_UNIQUE_NUMBERS = 1 << 29
-"""The range in which a restore numbers deleted files. It is above the numbers in a snapshot, and below bit
-31, which criu once used as a flag.
-"""
 _MAX_NAME_BYTES = 255 - len(restore_suffix(0)) - len(".cr.00000000.ghost")
 """The longest name that stays within NAME_MAX with our suffix and criu's."""
 
@@ -114,63 +110,38 @@ def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
     return [nearest_folder(path, root) / path.name for path in paths]
 
 
-def make_names_unique(folder: Path, tree: int, root: Root) -> None:
-    """Edit criu's images so that their restore creates no path for a deleted file that another restore may
-    create at the same time.
+def make_names_unique(folder: Path, restorer: str, root: Root) -> list[Path]:
+    """In criu's images, give each deleted file a path that no other restore uses, in a folder that exists,
+    and return those paths. For example, `/opt/gone/libm.so` becomes `/opt/libm.so.cw-4f2a91c0`.
 
     Trees and jobs that share a file system often hold the same deleted file, such as a library that was
-    updated. criu creates it under a temporary name that contains its number, and then links it at its old
-    path for a moment. So each file gets a number that no other snapshot or tree uses. A file that can't keep
-    its path gets that number as a suffix, in the nearest folder that exists: `/opt/gone/libm.so` becomes
-    `/opt/libm.so.cw-4f2a91c0`.
+    updated. criu recreates it for a moment, together with its missing folders, so their restores would
+    collide at the old path.
 
-    :param tree: the tree's number in the job. Only tree 0 may keep paths, since all trees link at once.
+    :param restorer: tells this restore from others of the same dump. A repeated attempt gives the same text,
+        and so finds what a killed one has left.
     """
-    numbers = _renumber(folder, tree)
+    numbers = ghost_ids(folder)
     if not numbers:
-        return
+        return []
+    seed = zlib.crc32(os.fsencode(f"{images.run_id(folder)} {restorer}"))
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    new_paths = []
     for entry in entries:
-        path = Path(absolute(entry.reg.name))
-        if entry.id not in numbers or not entry.HasField("reg") or str(path).startswith(KERNEL_FS_PREFIXES):
+        if entry.id not in numbers or not entry.HasField("reg"):
             continue
-        number = numbers[entry.id]
-        if tree == 0 and _can_keep_path(path, read_header(folder, number).mode, root):
+        path = absolute(entry.reg.name)
+        if path.startswith(KERNEL_FS_PREFIXES):
             continue
-        name = os.fsencode(original_path(path.name))[:_MAX_NAME_BYTES].decode(errors="ignore")
-        new_path = nearest_folder(path, root) / (name + restore_suffix(number))
-        # A folder's name that is not UTF-8 can't be written into the images.
-        with suppress(UnicodeEncodeError):
-            entry.reg.name = str(new_path).encode()
+        parent, name = os.path.split(original_path(path))
+        # Only UTF-8 can be written into the images, so the path is cut at the first folder with other bytes.
+        parent = re.sub("/[^/]*[\\udc80-\\udcff].*", "", parent, flags=re.DOTALL)
+        name = os.fsencode(name)[:_MAX_NAME_BYTES].decode(errors="ignore")
+        name += restore_suffix(seed + numbers[entry.id])
+        new_paths.append(nearest_folder(Path("/", parent, name), root) / name)
+        entry.reg.name = str(new_paths[-1])
     images.store(folder / "files.img", entries)
-
-
-def _renumber(folder: Path, tree: int) -> dict[int, int]:
-    """Give the images of deleted files numbers that depend on the dump and the tree, and return the new
-    :func:`ghost_ids`. Each restore of a snapshot gets the same numbers, and so finds what a killed one left.
-    """
-    old_numbers = sorted(set(ghost_ids(folder).values()))
-    if not old_numbers:
-        return {}
-    first = _FIRST_UNIQUE_NUMBER + zlib.crc32(f"{images.run_id(folder)} {tree}".encode()) % _UNIQUE_NUMBERS
-    new_numbers = {old: first + index for index, old in enumerate(old_numbers)}
-    for old, new in new_numbers.items():
-        _image(folder, old).rename(_image(folder, new))
-    remaps = images.load(folder / "remap-fpath.img", "remap_file_path", "remap_file_path_entry")
-    for remap in remaps:
-        if remap.remap_type == _GHOST:
-            remap.remap_id = new_numbers[remap.remap_id]
-    images.store(folder / "remap-fpath.img", remaps)
-    return ghost_ids(folder)
-
-
-def _can_keep_path(path: Path, mode: int, root: Root) -> bool:
-    """Return whether criu can recreate a deleted file at its old path while other jobs do the same."""
-    # criu would create a missing or deleted folder, and fail to remove it while another restore uses it.
-    if stat.S_ISDIR(mode) or not _is_folder(path.parent, root):
-        return False
-    # criu has one other name to try (`PATH.cr_link`). It must stay free for a job that links at that moment.
-    return not exists(path, root) and len(os.fsencode(path.name)) <= _MAX_NAME_BYTES
+    return new_paths
 
 
 def nearest_folder(path: Path, root: Root) -> Path:
@@ -189,13 +160,16 @@ def _is_folder(path: Path, root: Root) -> bool:
 
 
 def remove(ghosts: Iterable[Path], root: Root = ROOT, who: Credentials | None = None) -> None:
-    """Remove the temporary files (`*.ghost`) that criu created for the job's deleted files and left behind.
-    No restore of the same images may be running.
+    """Remove the temporary files and empty folders that criu created for the job's deleted ones and left
+    behind. The restore that uses these paths must not be running.
     """
 
     def unlink_all() -> None:
         for ghost in ghosts:
             with suppress(OSError), open_path(ghost.parent, root) as folder:  # usually absent
-                os.unlink(ghost.name, dir_fd=folder.fd)
+                try:
+                    os.unlink(ghost.name, dir_fd=folder.fd)
+                except IsADirectoryError:
+                    os.rmdir(ghost.name, dir_fd=folder.fd)
 
     call_as(who, unlink_all)

@@ -7,10 +7,14 @@ import stat
 import struct
 from pathlib import Path
 
+import pytest
+
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.special import ghosts
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.kernel.deleted_names import original_path
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 
 _HEADER = struct.pack("<II", 0x54564319, 0)
@@ -78,13 +82,35 @@ def test_ghosts_are_called_as_criu_does(tmp_path: Path) -> None:
     assert ghosts.temporary_names(tmp_path) == []
 
 
+def test_no_two_restores_recreate_a_deleted_file_at_the_same_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    top = os.fsencode(tmp_path)
+    (tmp_path / "caf\udce9").mkdir()
+    names = (b"free", b"gone/free", b"caf\xe9/free", b"free.cw-4f2a91c0")
+
+    def paths(dump: str, restorer: str) -> list[Path]:
+        monkeypatch.setattr(images, "run_id", lambda _folder: dump)
+        files = {number: (top + b"/" + name, REG) for number, name in enumerate(names, 1)}
+        write(tmp_path, files, [(number, number, 1) for number in files])
+        return ghosts.make_names_unique(tmp_path, restorer, ROOT)
+
+    found = [*paths("a", "job 0"), *paths("a", "job 1"), *paths("a", "copy 0"), *paths("b", "job 0")]
+    assert len(set(found)) == 4 * len(names)
+    assert {original_path(str(path)) for path in found} == {f"{tmp_path}/free"}
+    assert paths("a", "job 0") == found[: len(names)], "a repeated attempt finds what the first has left"
+
+
 def test_a_failed_restore_removes_its_ghosts(tmp_path: Path) -> None:
     """criu does so itself, unless it was killed."""
     ghost = tmp_path / "x.cr.1.ghost"
     ghost.touch()
+    folder = tmp_path / "folder.cw-4f2a91c0"
+    folder.mkdir()
     node = TreeRestore(
         {"files": [], "places": [], "processes": [{}]}, criu=Criu(Path("criu"), (4, 1), Path())
     )
-    node._files._ghosts = [ghost]
+    node._files._ghosts = [ghost, folder]
     node.abort()
     assert not ghost.exists()
+    assert not folder.exists()
