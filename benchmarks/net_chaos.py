@@ -116,9 +116,11 @@ def inject(
     return made, outages
 
 
-def footprint(pid: int) -> dict[str, int]:
-    """Descriptors, and resident memory in KiB."""
+def footprint(pid: int) -> dict[str, int] | None:
+    """Descriptors, and resident memory in KiB. None for a child that is exiting, and has freed its memory."""
     status = Path(f"/proc/{pid}/status").read_text().split()
+    if "VmRSS:" not in status:
+        return None
     return {
         "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
         "memory_kib": int(status[status.index("VmRSS:") + 1]),
