@@ -83,6 +83,8 @@ class Trainings:
         self._snapshot = ""
         self._is_reusable = False
         """Whether the next step may use the job: it was seen to go on after the last thing done to it."""
+        self._logs_around_kills: list[tuple[str, str]] = []
+        """Each tree's log before and after each kill of this job for a restore, the latest kill first."""
         self._argv_prefix: Sequence[str] = ()
         (folder / "config.yaml").write_text("{}\n")
         inherited = {
@@ -154,6 +156,7 @@ class Trainings:
         """Start a new job, and wait until each rank has made a training step."""
         self._current = training
         self._snapshot = ""
+        self._logs_around_kills = []
         self._job_id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
         self._is_reusable = False
         ranks = [] if training.starts_ranks else ["--nproc-per-node", str(training.ranks)]
@@ -167,14 +170,22 @@ class Trainings:
         return tree.find(self._records.running(self._job_id).root_pid)
 
     def output(self) -> str:
-        """Return the job's output so far, and save a copy in `evidence`."""
+        """Return the job's output so far, without what it wrote while we killed it. `evidence` gets all.
+
+        A kill does not reach all ranks at one instant, and the last ones may report errors that the death of
+        their peers has caused. A restore appends to the same logs, and must not be blamed for those.
+        """
+        logs = self._tree_logs()
+        (self.evidence / f"{self._job_id}.log").write_text("\n".join(logs))
+        for before, after in self._logs_around_kills:
+            logs = [before + log.removeprefix(after) if log.startswith(after) else log for log in logs]
+        return "\n".join(logs)
+
+    def _tree_logs(self) -> list[str]:
         assert self._current
         if self._current.nodes:
-            text = "\n".join(tree_log["output"] for tree_log in self.command("logs", self._job_id)["trees"])
-        else:
-            text = Path(self._records.find(self._job_id).record.log).read_text(errors="replace")
-        (self.evidence / f"{self._job_id}.log").write_text(text)
-        return text
+            return [tree_log["output"] for tree_log in self.command("logs", self._job_id)["trees"]]
+        return [Path(self._records.find(self._job_id).record.log).read_text(errors="replace")]
 
     def goes_on(self, more: int = MORE) -> list[tuple[str, str, str]]:
         """Wait for `more` steps of every rank, and check all losses so far.
@@ -272,7 +283,10 @@ class Trainings:
         if training is not self._current or not self._snapshot:
             raise StepFailedError("the take left no snapshot")
         self._is_reusable = False
+        # Only whole lines: the job still runs, and the rest of a line would be left out with the kill.
+        logs_before_kill = [log[: log.rfind("\n") + 1] for log in self._tree_logs()]
         self._kill()
+        self._logs_around_kills[:0] = zip(logs_before_kill, self._tree_logs(), strict=True)
         started_at = time.monotonic()
         placement = _nodes_option([*training.nodes[1:], *training.nodes[:1]])
         self.command("restore", self._snapshot, *training.restore_options, *placement)
