@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.operations.phase_driver import OperationResult, Pha
 from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
@@ -85,12 +86,12 @@ def restore(
     attempt = partial(_attempt, request, executor, repository, progress, plan_only=plan_only)
     for _ in range(0 if plan_only else _MOST_LATE_NODES):
         try:
-            return attempt()
+            return with_retries(attempt)
         except CwError as error:
             # The job is down, so a wait costs it less than a failure does.
             if not executor.await_late_nodes(request.snapshot.job, error):
                 raise
-    return attempt()
+    return with_retries(attempt)
 
 
 def _attempt(
@@ -98,6 +99,7 @@ def _attempt(
     executor: Executor,
     repository: Repository,
     progress: ProgressSink,
+    attempt: Attempt,
     *,
     plan_only: bool,
 ) -> RestoreReport:
@@ -124,7 +126,7 @@ def _attempt(
         details = {"snapshot": commit.snapshot, "options": options, "owner": owner_of_commit(commit)}
         if request.within:
             details["within"] = request.within
-    report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster)
+    report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster, notes=attempt.notes)
 
     with executor.session("restore", commit.job, details, progress):
         time_since_snapshot = lost_time(request, commit, executor.store, in_cluster=executor.in_cluster)
@@ -138,6 +140,7 @@ def _attempt(
                     request, commit, placed, executor, time_since_snapshot, plan_only=plan_only
                 )
                 done = _run_phases(executor, placed, node_requests, repository, later_files)
+                attempt.conducted = done
                 if plan_only:
                     later_files.read_plans(done.results(restore_messages.PLAN))
                 report.later_entries = later_files.entries

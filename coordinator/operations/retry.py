@@ -1,4 +1,4 @@
-"""Repeat a take or a migration that failed only because of what the job was doing at that instant."""
+"""Repeat a take, migration or restore that failed only because of what happened at that instant."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from cw_snapshot.errors.handling import Blame, Retry
 _T = TypeVar("_T")
 
 ATTEMPTS = 4
-"""The most attempts at a take or migration that fails for a transient reason. It is small, because each
-attempt may pause the job.
+"""The most attempts at an operation that fails for a transient reason. It is small, because each attempt
+may pause the job.
 """
 
 
 @dataclass(slots=True)
 class Attempt:
-    """One attempt at a take or a migration."""
+    """One attempt at a take, migration or restore."""
 
     earlier: list[dict[str, str]] = field(default_factory=list)
     """The `code` and `message` of the error that ended each earlier attempt."""

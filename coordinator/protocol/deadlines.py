@@ -26,7 +26,7 @@ OPEN = 30 * _SECOND
 LATE_NODE = 5 * _SECOND
 """How late a healthy node may be in any phase of a take. Among thousands, some node always is."""
 RETRY = 0.2 * _SECOND
-"""How long the job runs before a failed take or migration is tried a second time; twice that before the
+"""How long to wait before a failed take, migration or restore is tried a second time; twice that before the
 third, and so on.
 """
 GIVE_UP = 30 * _SECOND

@@ -301,6 +301,23 @@ def test_jobs_whose_terminals_had_the_same_numbers_are_restored_at_once(engine: 
     assert len({os.readlink(f"/proc/{engine.root(job)}/fd/4") for job in jobs}) == len(jobs)
 
 
+def test_a_terminal_that_was_hung_up_still_has_its_number(engine: Engine) -> None:
+    """A program that outlives its ssh session holds such a terminal, which /dev/pts no longer lists."""
+    code = "import os, time\nos.openpty()\nwhile True: print('step', flush=True); time.sleep(0.02)"
+    engine.job("job", [sys.executable, "-c", code])
+    engine.wait_lines("job", 3)
+    name = os.readlink(f"/proc/{engine.root('job')}/fd/4")
+    engine.take("job", "--stop")
+    eventually("it has ended", lambda: not engine.running())
+    with ExitStack() as opened:
+        for _ in range(int(Path(name).name) + 1):
+            master, slave = os.openpty()
+            opened.callback(os.close, slave)
+            os.close(master)
+        engine.restore("latest:job")
+    assert engine.wait_lines("job", 3)[-2] == "step"
+
+
 def test_dev_tty_is_refused_before_the_pause(engine: Engine) -> None:
     child = "if not pid: os.open('/dev/tty', os.O_RDWR); print(); time.sleep(600)"
     start(engine, f"pid, master = os.forkpty()\n{child}\nos.read(master, 9)")

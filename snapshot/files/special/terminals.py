@@ -8,14 +8,19 @@ import fcntl
 import logging
 import os
 import re
+import stat
+import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from itertools import count
 from pathlib import Path
 
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.session import CriuFailedError
 from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
@@ -27,7 +32,10 @@ from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
 _log = logging.getLogger(__name__)
 
 _MASTERS = ("/dev/ptmx", "/dev/pts/ptmx")
+_MASTER_DEVICE = os.makedev(5, 2)
 _SLAVE_MAJOR = 136
+_TIOCGPTN = 0x80045430
+"""The ioctl that returns a master's number in /dev/pts."""
 _TERMINALS_IMAGE = "tty-info.img"
 _LOCK_POLL_SECONDS = 0.01
 _MAX_INDEX_GAP = 32
@@ -35,6 +43,20 @@ _MAX_INDEX_GAP = 32
 __pty_open_ptmx_index). So it can restore a terminal only if its number is less than this far above the lowest
 free one.
 """
+_CRIU_LACKS_NUMBER = "with specified index"
+"""Part of what the same function logs when it gives up. criu has no error code for that."""
+
+
+class TerminalNumberTakenError(CwError):
+    """criu could not get the number in /dev/pts for one of the job's terminals, because other programs opened
+    or closed terminals at the same time.
+
+    Fix: try again. If that keeps failing, stop the program that opens and closes terminals on this node.
+    """
+
+    code = "terminal-number-taken"
+    exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
 
 
 def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> Iterator[Finding]:
@@ -127,6 +149,7 @@ def available_numbers(folder: Path, root: Root, limit: timedelta) -> Iterator[li
     ones for a moment to get it. So restores of trees with terminals take turns.
 
     :param limit: how long to wait for other restores.
+    :raises TerminalNumberTakenError: another program, which takes no turn, got in between.
     """
     path = folder / _TERMINALS_IMAGE
     ends = images.load(path, "tty", "tty_info_entry") if path.exists() else []
@@ -136,11 +159,33 @@ def available_numbers(folder: Path, root: Root, limit: timedelta) -> Iterator[li
         yield []
         return
     with _numbering_lock(root, limit):
-        used_numbers: set[int] = set()
-        with suppress(OSError), open_path("/dev/pts", root) as terminals:
-            used_numbers = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
-        renumbered = new_numbers(job_numbers, used_numbers)
-        yield _renumber(folder, renumbered) if renumbered else []
+        renumbered = new_numbers(job_numbers, _used_numbers(root))
+        try:
+            yield _renumber(folder, renumbered) if renumbered else []
+        except CriuFailedError as error:
+            if any(_CRIU_LACKS_NUMBER in line for line in error.evidence):
+                raise TerminalNumberTakenError(evidence=error.evidence) from error
+            raise
+
+
+def _used_numbers(root: Root) -> set[int]:
+    """Return the numbers that are in use in a root's /dev/pts, as far as criu can reach.
+
+    They are found by opening terminals as criu does. A listing would miss those whose master is closed, as
+    after a logout: they leave /dev/pts, but keep their numbers while a process has them open.
+    """
+    free: set[int] = set()
+    with ExitStack() as opened:
+        # In a container, the first is a symbolic link, which we don't follow. Only root may open the second.
+        for path in _MASTERS:
+            with suppress(OSError), open_path(path, root) as master:
+                # A container's owner could have put any device there.
+                is_master = stat.S_ISCHR(master.stat.st_mode) and master.stat.st_rdev == _MASTER_DEVICE
+                while is_master and len(free) < _MAX_INDEX_GAP:
+                    fd = os.open(master.path, os.O_RDWR | os.O_NOCTTY)
+                    opened.callback(os.close, fd)
+                    free.add(int.from_bytes(fcntl.ioctl(fd, _TIOCGPTN, bytes(4)), sys.byteorder))
+    return set(range(max(free, default=0))) - free
 
 
 @contextmanager

@@ -16,7 +16,7 @@ class Retry(StrEnum):
     AFTER_FIX = "after-fix"
     """Only after somebody has removed the cause."""
     AT_ONCE = "at-once"
-    """The cause is what the job did at one instant, and the job is unharmed."""
+    """The cause is what the job or another program did at one instant, and the job is unharmed."""
     LATER = "later"
     """Something is under way, missing or away, and that may pass by itself."""
 

@@ -15,6 +15,7 @@ such call to an agent.
   `agent-hang` the agent, and `cut` takes the node's management NIC down; `pid=PID` kills that process,
   `every=NAME` kills the node's processes of that name, and `cut-data` drops all on its first NIC;
   `slow-routes=SECONDS` makes the worker wait so long after each change of its address translations;
+  `login` opens terminals just after the worker has chosen the numbers for the job's;
 - SIDE: `before`, `after`, or `in=SECONDS` after the phase has begun;
 - PHASE: one of the barrier's.
 
@@ -91,6 +92,21 @@ def slow_routes(seconds: float) -> None:
     delay(RouteHolder, "_send")  # once for each of the two tables
 
 
+def log_in_after_the_choice_of_terminals() -> None:
+    from cw_snapshot.snapshot.files.special import terminals
+
+    choose = terminals.new_numbers
+
+    def choose_and_lose(own: Any, taken: Any) -> dict[int, int]:
+        terminals.new_numbers = choose
+        renumbered = choose(own, taken)
+        for _ in range(max([*own, *renumbered.values()]) + 1):
+            os.open("/dev/ptmx", os.O_RDWR | os.O_NOCTTY)
+        return renumbered
+
+    terminals.new_numbers = choose_and_lose
+
+
 def strike(victim: str, work: Any) -> bool:
     """Returns whether there was somebody to strike."""
     from cw_snapshot.lab.topology import MANAGEMENT
@@ -102,6 +118,8 @@ def strike(victim: str, work: Any) -> bool:
                 return kill_every(victim.partition("=")[2])
             case "slow-routes":
                 slow_routes(float(victim.partition("=")[2]))
+            case "login":
+                log_in_after_the_choice_of_terminals()
             case "pid":
                 os.kill(int(victim.partition("=")[2]), signal.SIGKILL)
             case "cut-data":
