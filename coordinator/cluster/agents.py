@@ -25,7 +25,6 @@ import grpc
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.host.json_text import parse_json
 from cw_snapshot.coordinator.host.logs.operation_id import current_operation
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
@@ -416,7 +415,7 @@ class AgentClient:
         return await self.ask_call(topic, question, limit).directly()
 
     def _parse_answer(self, reply: wire.Reply, topic: Topic[QuestionT, AnswerT]) -> AnswerT:
-        answer: AnswerT = parse_json(reply.json)
+        answer: AnswerT = json.loads(reply.json)
         _, answer_type = type_arguments(topic)
         check(answer, answer_type, f"The answer of {self.node} about {str(topic)!r}")
         return answer

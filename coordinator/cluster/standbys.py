@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
-from cw_snapshot.coordinator.host.json_text import parse_json
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.errors import CwError, ExitCode
@@ -28,7 +28,7 @@ def standbys_in(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[Standby
     standbys = []
     for answer in answers.values():
         if not isinstance(answer, CwError):
-            standbys += [Standby.from_json(parse_json(text)) for text in answer.standbys]
+            standbys += [Standby.from_json(json.loads(text)) for text in answer.standbys]
     return standbys
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from cw_snapshot._system.json_types import fits
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
-from cw_snapshot.coordinator.host.json_text import indented_json
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 
@@ -111,7 +110,7 @@ def write_json(path: Path, document: Any, *, durable: bool = True) -> None:
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         with os.fdopen(fd, "w") as file:
-            file.write(indented_json(document))
+            file.write(json.dumps(document, indent=1))
             file.write("\n")
             file.flush()
             if durable:

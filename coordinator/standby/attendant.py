@@ -15,7 +15,6 @@ import sys
 
 from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.host.garbage_collection import rare_collections
-from cw_snapshot.coordinator.host.lazy_dataclasses import compile_methods_lazily
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
@@ -102,7 +101,6 @@ def main(connection: socket.socket) -> None:
 def set_up_process() -> None:
     set_up_logging("attendant")
     raise_descriptor_limit()
-    compile_methods_lazily()  # a rollback waits for the handlers' imports
 
 
 if __name__ == "__main__":

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.host.json_text import parse_json
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
@@ -205,7 +204,7 @@ def answer_of(vote: wire.Vote, node: str) -> PhaseAnswer:
     :raises ValueError: the vote can't be read.
     """
     if vote.yes:
-        return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), parse_json(vote.json))
+        return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), json.loads(vote.json))
     error = remote_errors.from_text(vote.json, node)
     why = remote_errors.message_without_node(error)  # the barrier adds the name
     return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), False, why), error=error)

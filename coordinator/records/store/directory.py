@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -11,7 +12,6 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.host.json_text import indented_json
 from cw_snapshot.coordinator.records.directory import (
     BusyError,
     StateDamagedError,
@@ -70,7 +70,7 @@ class DirectoryStore(ClusterStore):
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
         path = self.state_dir / check_key(key, document=True)
         self._make_folders(key)
-        content = None if document is None else f"{indented_json(document)}\n".encode()
+        content = None if document is None else f"{json.dumps(document, indent=1)}\n".encode()
         with ExitStack() as stack:
             temporary = None if content is None else stack.enter_context(_synced_copy(path, content))
             with self._writing(path.parent):

@@ -74,9 +74,6 @@ def main() -> None:
             if not _is_users_installation():
                 os.execv(sys.executable, [sys.executable, "-I", "-m", "cw_snapshot.cli", *sys.argv[1:]])
         gc.disable()  # until a command starts: imports make many objects and little garbage
-        from cw_snapshot.coordinator.host.lazy_dataclasses import compile_methods_lazily
-
-        compile_methods_lazily()
         from cw_snapshot.cli.main import run
         from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 

@@ -54,19 +54,3 @@ def test_version(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     for native, advice in ((ours, ""), ("0.0.1", ": install cw-snapshot again")):
         (tmp_path / "VERSION").write_text(f"{native}\n")
         assert f"\nnative parts {native} ({tmp_path}){advice}\ncriu " in run("--version").out
-
-
-def test_our_dataclasses_behave_the_same_when_compiled_lazily() -> None:
-    script = """
-import dataclasses, pickle, sys, pytest
-from cw_snapshot.coordinator.host.lazy_dataclasses import compile_methods_lazily
-compile_methods_lazily()
-from cw_snapshot.snapshot.findings import Finding, Severity
-assert (Finding.__init__.__module__ == compile_methods_lazily.__module__) == (sys.version_info < (3, 13))
-one = Finding("code", Severity.WARNING, "what", "evidence", "fix")
-assert len({one, pickle.loads(pickle.dumps(one)), dataclasses.replace(one, code="other")}) == 2
-assert repr(one).startswith("Finding(code='code', ")
-pytest.raises(dataclasses.FrozenInstanceError, setattr, one, "code", "other")
-pytest.raises(TypeError, Finding)
-"""
-    subprocess.run([sys.executable, "-I", "-c", script], check=True)

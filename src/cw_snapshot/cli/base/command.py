@@ -13,6 +13,7 @@ gives it a :class:`CommandContext`. The second also decides where the command ru
 from __future__ import annotations
 
 import gc
+import json
 import logging
 import os
 import signal
@@ -35,7 +36,6 @@ from cw_snapshot.cli.base.streams import CommandOutput, print_json_error
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.config.settings import Settings, load_settings, with_jobs_gpu_features
 from cw_snapshot.coordinator.host import caller_context
-from cw_snapshot.coordinator.host.json_text import indented_json
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.unexpected_errors import FILE_ONLY
 from cw_snapshot.coordinator.records.directory import make_private_dir, require_root
@@ -174,7 +174,7 @@ class CommandContext:
         """
         self.set_api_result(document)
         if self.json:
-            click.echo(indented_json({"schema": f"cw-snapshot/{name}/1", **document}))
+            click.echo(json.dumps({"schema": f"cw-snapshot/{name}/1", **document}, indent=1))
         else:
             text()
 
