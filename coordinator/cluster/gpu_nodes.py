@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, is_too_old
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.gpu import choice
@@ -37,8 +37,6 @@ def verdicts_of(
 
 
 def _without_verdict(error: CwError) -> NodeVerdicts:
-    if is_too_old(error):
-        return {"verdicts": [], "why_none": "has an agent that is too old to store a verdict of `gpu-check`"}
     return {"verdicts": [], "why_none": f"has not told its verdict of `gpu-check`. {error.message}"}
 
 

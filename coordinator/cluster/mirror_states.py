@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from cw_snapshot._text import count_text
-from cw_snapshot.coordinator.cluster.agents import Cluster, is_too_old
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.node.mirror.slots import mib_text
 from cw_snapshot.coordinator.protocol.messages.mirror import (
@@ -67,11 +67,7 @@ def mirror_state(job: ClusterJob, cluster: Cluster) -> MirrorState | None:
     for tree, node in enumerate(job.nodes):
         answer = answers[tree]
         if isinstance(answer, CwError):
-            if is_too_old(answer):
-                why = "its agent is too old for a mirror; upgrade it"
-            else:
-                why = message_without_node(answer)
-            return MirrorState(f"on {node}: {why}", budget)
+            return MirrorState(f"on {node}: {message_without_node(answer)}", budget)
         trees.append(answer)
     return judge_mirror(job.nodes, trees, budget)
 

@@ -14,8 +14,8 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, is_too_old
-from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.protocol.messages import mirror as asked
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError, UsageError
@@ -45,7 +45,7 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
 
     :param check_budget: refuse a budget that a node does not have. Not for a job that runs, or for a policy's
         budget: what the ranks really need may fit.
-    :raises CwError: a node is silent, or its agent is too old. All others are set up as far as possible.
+    :raises CwError: a node is silent or refuses. All others are set up as far as possible.
     """
     budget = asked.mirror_budget(job.labels)
     if not budget:
@@ -81,9 +81,8 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
                 questions[node] = (clients[node], asked.HolderQuestion(job=job.id, holder=holder))
         holder_answers = ask_each(asked.SET_HOLDER, questions)
 
-    for node, error in (*open_answers.items(), *holder_answers.items()):
-        if isinstance(error, CwError):
-            raise AgentTooOldError(node=node, evidence=["it has no mirror"]) if is_too_old(error) else error
+    answers_of(open_answers)
+    answers_of(holder_answers)
 
 
 def _refuse_beyond_capacity(budget: int, opened: Mapping[str, asked.OpenMirrorAnswer | CwError]) -> None:

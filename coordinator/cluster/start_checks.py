@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.cluster.agents import AgentCall, AgentClient, is_too_old
-from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
+from cw_snapshot.coordinator.cluster.agents import AgentCall, AgentClient
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import StartAnswer, StartQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs import start_findings
-from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.findings import Finding, Severity
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.findings import FindingJson
@@ -40,15 +38,6 @@ def findings(
         return clients[node].ask_call(topics.START, question, deadlines.PLAN)  # it may wait for the driver
 
     all_findings = list(request.findings)
-    for node, answer in ask_all({node: call(node) for node in trees}, only_reads=True).items():
-        if not isinstance(answer, CwError):
-            all_findings += start_findings.from_record(answer["findings"], node)
-        elif not is_too_old(answer):
-            raise answer
-        elif request.strict or request.gpu:  # only then is there something that the user relies on
-            what = (
-                "an agent is too old to check the job at its start, so nothing warns if the job falls back "
-                "to TCP or can never be snapshotted"
-            )
-            all_findings.append(Finding("agent-too-old", Severity.WARNING, what, node, "upgrade that agent"))
+    for node, answer in answers_of(ask_all({node: call(node) for node in trees}, only_reads=True)).items():
+        all_findings += start_findings.from_record(answer["findings"], node)
     return start_findings.to_record(request.job, all_findings, strict=request.strict)

@@ -7,10 +7,9 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.cluster import mirrors
-from cw_snapshot.coordinator.cluster.agents import AgentTooOldError
+from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
 from cw_snapshot.coordinator.cluster.mirror_states import judge_mirror
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks
-from cw_snapshot.coordinator.node.topics import UnknownTopicError
 from cw_snapshot.coordinator.protocol.messages.mirror import LABEL, parse_mirror_option
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import UsageError
@@ -30,15 +29,15 @@ def test_versions_and_journals_have_their_copies_on_the_same_other_node(racks):
     assert all(node != holder for node, holder in holders.items())
 
 
-def test_an_older_agent_refuses_a_start_but_no_running_job():
+def test_a_silent_node_refuses_a_start_but_no_running_job():
     client = preparing(MagicMock())
-    client.ask.side_effect = UnknownTopicError(topic="mirror-open")
+    client.ask.side_effect = NodeUnreachableError(node="a", address="a:1", why="timed out")
     cluster = MagicMock(zones={})
     cluster.connect.return_value.__enter__.return_value = {"a": client, "b": client}
     job = ClusterJob("job", 0, ["a", "b"], [], "", labels={LABEL: "2000000"})
-    with pytest.raises(AgentTooOldError):
+    with pytest.raises(NodeUnreachableError):
         mirrors.set_up(job, cluster)
-    assert "too old" in mirrors.try_to_set_up(job, cluster)[0]
+    assert "does not answer" in mirrors.try_to_set_up(job, cluster)[0]
 
 
 def test_a_size_that_a_node_lacks_refuses_only_a_start_that_names_it():
