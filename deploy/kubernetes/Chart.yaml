@@ -2,5 +2,5 @@
 apiVersion: v2
 name: cw-snapshot
 description: The agents that snapshot, restore and migrate training jobs
-version: 0.3.0
+version: 0.4.0
 kubeVersion: ">=1.30.0-0"

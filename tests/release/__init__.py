@@ -43,6 +43,7 @@ RELEASES = (
     Release("56b7c01c", "0.2.0", (*_SCENARIOS, "administration", "network"), lacks=_SINCE_THE_FOURTH),
     Release("a357bd17", "0.2.0", (*_SCENARIOS, "administration", "network"), lacks=_SINCE_THE_FIFTH),
     Release("c2abaf65", "0.2.0", (*_SCENARIOS, "administration", "network")),
+    Release("36c95ef4", "0.3.0", (*_SCENARIOS, "administration", "network")),
 )
 """The oldest first. To add one, list it here, record it, and raise the version in pyproject.toml."""
 PROTOCOL_4 = "bca6b82"

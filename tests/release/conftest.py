@@ -39,3 +39,10 @@ def fourth(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @shared
 def fifth(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_release(tmp_path_factory.mktemp("fifth"), RELEASES[4].commit)
+
+
+@pytest.fixture(scope="session")
+@shared
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The newest release, from which a site upgrades to this checkout."""
+    return build_release(tmp_path_factory.mktemp("previous"), RELEASES[-1].commit)

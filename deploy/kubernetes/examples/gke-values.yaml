@@ -1,6 +1,6 @@
 # Helm values: agents on GKE's GPU nodes, with a repository on a shared file system. GKE has no runtime class for
 # GPUs: its driver is in a folder of the node.
-image: registry.example.com/cw-snapshot:0.3.0
+image: registry.example.com/cw-snapshot:0.4.0
 gpu: true
 runtimeClassName: ""
 hostFolder: /home/kubernetes/bin/cws

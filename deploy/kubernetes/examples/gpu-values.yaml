@@ -1,6 +1,6 @@
 # Helm values: agents on the nodes of NVIDIA's GPU Operator, from a private registry.
 # docs/guides/kubernetes-cluster.md has the commands.
-image: registry.example.com/cw-snapshot:0.3.0
+image: registry.example.com/cw-snapshot:0.4.0
 imagePullSecrets: [{name: registry}]
 gpu: true
 healing: true
