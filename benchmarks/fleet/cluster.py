@@ -37,7 +37,7 @@ from cw_snapshot.coordinator.records.slurm.step_reports import write_report
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers.host_lists import compress
-from cw_snapshot.coordinator.standby.slurm import regular_takes, saver_start
+from cw_snapshot.coordinator.slurm.node import regular_takes, saver_start
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 from cw_snapshot.storage.format.commit import new_snapshot_id
 

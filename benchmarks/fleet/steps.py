@@ -26,9 +26,9 @@ from cw_snapshot.coordinator.policy.jobs.state import StateStore
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.policy.planner import TaskPlanner
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.slurm.runner.fleet import SlurmFleet
 
 _POLICY = FOLDER / "policy.yaml"
 _LOG = FOLDER / "runner.log"

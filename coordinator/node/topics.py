@@ -77,12 +77,12 @@ ROUTES: dict[str, TopicRoute] = {
     topics.CONTAINERS: TopicRoute("node.jobs.rollback_trees:describe"),
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
     # Unchanged Slurm jobs
-    slurm.NODE_TAKE: TopicRoute("standby.slurm.regular_takes:answer"),
-    slurm.SLURM_ADOPT: TopicRoute("standby.slurm.tasks:adopt"),
-    slurm.SLURM_CONNECTIONS: TopicRoute("standby.slurm.connections:find"),
-    slurm.SLURM_RULES: TopicRoute("standby.slurm.service:store_rules"),
-    slurm.SLURM_SAVE: TopicRoute("standby.slurm.saver_start:start_saver"),
-    slurm.SLURM_TASKS: TopicRoute("standby.slurm.tasks:find"),
+    slurm.NODE_TAKE: TopicRoute("slurm.node.regular_takes:answer"),
+    slurm.SLURM_ADOPT: TopicRoute("slurm.node.tasks:adopt"),
+    slurm.SLURM_CONNECTIONS: TopicRoute("slurm.node.connections:find"),
+    slurm.SLURM_RULES: TopicRoute("slurm.node.service:store_rules"),
+    slurm.SLURM_SAVE: TopicRoute("slurm.node.saver_start:start_saver"),
+    slurm.SLURM_TASKS: TopicRoute("slurm.node.tasks:find"),
     # GPUs
     gpu.GPU_VERDICTS: TopicRoute("node.gpu.stored_verdicts:answer", for_users=True),
     gpu.NVLINK_DOMAIN: TopicRoute("node.gpu.nvlink_domains:answer", for_users=True),

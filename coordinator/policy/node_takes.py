@@ -1,7 +1,7 @@
 """Has a job's own node run a take, and waits for its result. Imports gRPC.
 
 A take's command needs 45 MB and about two seconds of CPU time. The leader of thousands of jobs could not
-afford that for each, so it only decides. `standby/slurm/regular_takes.py` is the node's side.
+afford that for each, so it only decides. `slurm/node/regular_takes.py` is the node's side.
 """
 
 from __future__ import annotations

@@ -14,12 +14,12 @@ import asyncio
 import fcntl
 import os
 import signal
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
@@ -38,11 +38,9 @@ from cw_snapshot.coordinator.policy.healing.healer import Healer
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage
 from cw_snapshot.coordinator.policy.jobs.starts import save_selectors
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask, StateStore
-from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
 from cw_snapshot.coordinator.policy.planner import TaskPlanner
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, RunOutcome
-from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.policy.timetable import StartedRun
 from cw_snapshot.coordinator.records.directory import flocked, make_private_dir
@@ -102,6 +100,22 @@ def runner_is_active(state_dir: Path) -> bool:
         return True
 
 
+class SchedulerFleet(Protocol):
+    """The runner's view of one scheduler's jobs that know nothing of cw-snapshot."""
+
+    async def run(self, on_change: Callable[[], None], /) -> None:
+        """Work until cancelled. Call `on_change` when the runner should poll soon."""
+
+    def note_jobs(self, jobs: Sequence[RunningJob], states: Mapping[str, PolicyJobState]) -> None:
+        """Note how the takes of the runner's jobs go."""
+
+    def with_gpus(self, jobs: Sequence[RunningJob]) -> Sequence[RunningJob]:
+        """Return the jobs, each with the GPUs that the scheduler has given it."""
+
+    def saving_jobs(self) -> set[str]:
+        """Return the ids of the jobs that are being saved at a notice."""
+
+
 @dataclass(slots=True)
 class RunnerDeps:
     """What the policy runner gets from its caller: the functions and objects that list jobs, run commands,
@@ -124,7 +138,7 @@ class RunnerDeps:
     healer: Healer | None = None
     """Recovers and migrates jobs, in loops of its own."""
     election: Election | None = None
-    fleets: Sequence[SlurmFleet | KubernetesFleet] = ()
+    fleets: Sequence[SchedulerFleet] = ()
     """The loops that protect a scheduler's jobs which know nothing of cw-snapshot."""
     outcomes: OutcomeCounter | None = None
     admission: TakeAdmission = field(default_factory=TakeAdmission)

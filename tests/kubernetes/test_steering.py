@@ -13,11 +13,11 @@ import yaml
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.policy.kubernetes import steering
+from cw_snapshot.coordinator.kubernetes.admission import affinity
+from cw_snapshot.coordinator.kubernetes.admission.wrapping import labels_of
+from cw_snapshot.coordinator.kubernetes.runner import steering
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun, PodRunRecord, RunGeneration
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import affinity
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import labels_of
 from tests.support.kubernetes.api_server import api_server
 from tests.support.kubernetes.cluster import PROGRAMS, until
 from tests.support.kubernetes.deployment import DEPLOY

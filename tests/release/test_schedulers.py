@@ -14,7 +14,6 @@ import msgspec
 import pytest
 
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_tree
-from cw_snapshot.coordinator.policy.slurm.publishing import plugin_text
 from cw_snapshot.coordinator.records.commands import digest_of_variables
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
@@ -23,6 +22,7 @@ from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.recovery.resume.attempts import resume
+from cw_snapshot.coordinator.slurm.runner.publishing import plugin_text
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 from tests.release import Release, releases_with

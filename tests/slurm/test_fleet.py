@@ -124,7 +124,7 @@ print(*store.list("slurm/ended"))
 EXPIRES = """
 import sys, time
 from cw_snapshot.coordinator.config.open_repository import open_repository
-from cw_snapshot.coordinator.policy.slurm.expiry import SlurmDocuments, expire
+from cw_snapshot.coordinator.slurm.runner.expiry import SlurmDocuments, expire
 now = time.time() + 86400 * float(sys.argv[1])
 print(*expire(SlurmDocuments(store), lambda: open_repository(load_settings(os.environ, {})), now))
 """

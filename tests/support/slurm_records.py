@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, Slur
 from cw_snapshot.coordinator.records.slurm.local_tasks import WrapperFacts
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers import slurm_queue
-from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
+from cw_snapshot.coordinator.slurm.node.caller import CallingTask
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 
 _ROW = "7|7|1000|ada|RUNNING|main||n[1-2]|n1|1|1|0|50|NONE|N/A|40|login1|77|||||2"

@@ -15,8 +15,8 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.local_socket import SocketPeer
 from cw_snapshot.coordinator.protocol.messages.slurm import StepOnNode
 from cw_snapshot.coordinator.records.slurm.local_tasks import WrapperFacts
-from cw_snapshot.coordinator.standby.slurm import on_begin, tasks
-from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
+from cw_snapshot.coordinator.slurm.node import on_begin, tasks
+from cw_snapshot.coordinator.slurm.node.caller import CallingTask
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 
@@ -85,12 +85,12 @@ def replace_tasks(patience: int) -> None:
         {
             "coordinator.records.slurm.local_tasks:read": lambda pid: find(pid).facts(),
             "coordinator.records.slurm.local_tasks:leave_mark": nothing,
-            "coordinator.standby.slurm.service:serve_tasks": nothing,
-            "coordinator.standby.slurm.tasks:_local_daemons": _local_daemons,
-            "coordinator.standby.slurm.tasks:_describe": _describe,
-            "coordinator.standby.slurm.tasks:_root_of": lambda task: find(task["pid"]).root.pid,
+            "coordinator.slurm.node.service:serve_tasks": nothing,
+            "coordinator.slurm.node.tasks:_local_daemons": _local_daemons,
+            "coordinator.slurm.node.tasks:_describe": _describe,
+            "coordinator.slurm.node.tasks:_root_of": lambda task: find(task["pid"]).root.pid,
             "snapshot.files.temporary.locations:environment_of": returning({}),
         }
     )
     tasks.REAPER = "hollow"
-    multiply(patience, "coordinator.standby.slurm.tasks:_STEP_SECONDS")
+    multiply(patience, "coordinator.slurm.node.tasks:_STEP_SECONDS")

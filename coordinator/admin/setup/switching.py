@@ -7,13 +7,13 @@ from collections.abc import Callable
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.policy.slurm.publishing import send_rules
-from cw_snapshot.coordinator.policy.slurm.steering import SlurmSteerer
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.protection_switch import ProtectionSwitch, read_switch, set_switch
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.store.interface import ClusterStore
 from cw_snapshot.coordinator.records.store.opening import open_shared_store, open_store
+from cw_snapshot.coordinator.slurm.rules.steering import SlurmSteerer
+from cw_snapshot.coordinator.slurm.runner.publishing import send_rules
 from cw_snapshot.errors import UsageError
 
 

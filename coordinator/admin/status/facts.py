@@ -18,12 +18,12 @@ from cw_snapshot.coordinator.host.redaction import Redactor
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.policy.runner import runner_is_active
-from cw_snapshot.coordinator.policy.slurm.view import SlurmFacts
 from cw_snapshot.coordinator.records.fleet_report import FleetReport
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
+from cw_snapshot.coordinator.slurm.rules.view import SlurmFacts
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import NetworkVerdict

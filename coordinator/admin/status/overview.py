@@ -32,13 +32,13 @@ from cw_snapshot.coordinator.config.open_repository import repository_name
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.policy.fleet.view import FleetView, combined
-from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, view_of
 from cw_snapshot.coordinator.protocol.lifecycle.protection import TakeStatus
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.fleet_report import FleetReport
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
+from cw_snapshot.coordinator.slurm.rules.view import JobSnapshotStatus, view_of
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import NetworkVerdict

@@ -18,9 +18,9 @@ from cw_snapshot.coordinator.admin.status.slurm_fleet import note_allocations, r
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import read_verdict
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.kubernetes.runner.listing import KubernetesFacts, read_kubernetes
+from cw_snapshot.coordinator.kubernetes.runner.view import view_of_pods
 from cw_snapshot.coordinator.policy.fleet.reasons import node_fault_warnings
-from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, read_kubernetes
-from cw_snapshot.coordinator.policy.kubernetes.view import view_of_pods
 from cw_snapshot.coordinator.records.gpu_drivers import warning_of
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments

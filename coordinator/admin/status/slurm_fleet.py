@@ -7,8 +7,6 @@ from collections.abc import Iterable, Mapping
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.policy.slurm.terms import NoticeTermsReader
-from cw_snapshot.coordinator.policy.slurm.view import SlurmFacts
 from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
@@ -16,6 +14,8 @@ from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.records.unprotected import read_node_faults
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
+from cw_snapshot.coordinator.slurm.rules.terms import NoticeTermsReader
+from cw_snapshot.coordinator.slurm.rules.view import SlurmFacts
 
 
 def read_slurm(settings: Settings, *, store_usable: bool) -> SlurmFacts | None:

@@ -6,10 +6,10 @@ from collections.abc import Collection, Mapping
 
 from cw_snapshot.coordinator.protocol.lifecycle.protection import fault_among
 from cw_snapshot.coordinator.records.gpu_drivers import LIFTING
+from cw_snapshot.coordinator.records.kubernetes.run_record import MOST_PODS
 from cw_snapshot.coordinator.records.protection_switch import SWITCHED_OFF
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import OUT_OF_SERVICE
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import MOST_PODS
 
 ReasonTexts = Mapping[str, tuple[str, str]]
 """The reason and the fix, by code."""

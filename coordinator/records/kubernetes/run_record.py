@@ -24,6 +24,7 @@ RUN_LABEL = "kubernetes.run"
 """The label of an unchanged job in pods. Its value is the name of the run."""
 UNWRAPPED = "a pod was not wrapped, and has started without us"
 LONGEST_TEXT = 600
+MOST_PODS = 4096
 HEARTBEAT_SECONDS = 10
 """How often the agent renews `restoring_at`."""
 _REPORTED_WITHIN = 120

@@ -166,7 +166,7 @@ class StepStartDecision:
 
 @dataclass(slots=True)
 class NodeSteering:
-    """Keeps a saved job off the nodes that can't restore it (`policy/slurm/steering.py`)."""
+    """Keeps a saved job off the nodes that can't restore it (`slurm/rules/steering.py`)."""
 
     until: float = 0
     saved_in: int = -1

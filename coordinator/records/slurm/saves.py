@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, Requ
 from cw_snapshot.coordinator.records.store.typed import list_as
 from cw_snapshot.errors import LimitError
 
-SAVER = "cw_snapshot.coordinator.standby.slurm.saver"
+SAVER = "cw_snapshot.coordinator.slurm.node.saver"
 """The module of the process that saves a step."""
 _REPORTS = "slurm/save-reports"
 _LARGEST_FIELD = 10_000

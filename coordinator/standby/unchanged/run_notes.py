@@ -2,7 +2,7 @@
 
 A wrapped pod is one that our webhook has put behind cw-standby, and its run is its workload. The record has
 the run's generation: its life since it last started from the beginning. Our driver on each node reads it
-(`driver/decisions.py`):
+(`kubernetes/driver/decisions.py`):
 
 - While `restoring_at` is recent, the pods wait for the restore. It is 0 between restores.
 - After an `objection`, too many `failures`, or `resume_wait` seconds without a restore, the run starts from

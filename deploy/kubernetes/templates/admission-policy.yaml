@@ -1,7 +1,7 @@
 {{- $api := include "admission-policy-api" . }}
 {{- if and .Values.protect $api }}
 {{- $save := include "save-seconds" . }}
-# Wraps the pods of labelled namespaces. coordinator/schedulers/kubernetes/unchanged/wrapping.py has the same rules
+# Wraps the pods of labelled namespaces. coordinator/kubernetes/admission/wrapping.py has the same rules
 # with their reasons, and a test compares the two.
 apiVersion: {{ $api }}
 kind: MutatingAdmissionPolicy

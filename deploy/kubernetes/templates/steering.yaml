@@ -30,7 +30,7 @@ subjects: [{kind: ServiceAccount, name: agent, namespace: cw-snapshot}]
 {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
 {{- $expression := print "Object.spec.affinity.nodeAffinity." $required ".nodeSelectorTerms.matchExpressions" }}
 ---
-# coordinator/schedulers/kubernetes/unchanged/affinity.py has the same rules with their reasons, and a test compares the two.
+# coordinator/kubernetes/admission/affinity.py has the same rules with their reasons, and a test compares the two.
 apiVersion: {{ . }}
 kind: MutatingAdmissionPolicy
 metadata: {name: cw-snapshot-steering}

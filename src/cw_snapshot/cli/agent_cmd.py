@@ -121,7 +121,7 @@ def agent_command(
 
             serve_standbys(standby_dir, context.settings, node)
         if server and node and (context.settings.state_dir / RULES_FILE).exists():
-            from cw_snapshot.coordinator.standby.slurm.service import serve_tasks
+            from cw_snapshot.coordinator.slurm.node.service import serve_tasks
 
             serve_tasks(node, context.settings)
         _start_self_check(node, context.settings, serves_pods=bool(standby_dir))

@@ -50,13 +50,13 @@ def kubernetes_driver_command(
     cw-snapshot kubernetes-driver --node n1 --namespace cw-snapshot --standby-dir /opt/cws \\
         --read-only-dir /opt/cws-read-only --kubelet-dir /var/lib/kubelet
     """
+    from cw_snapshot.coordinator.kubernetes.driver.csi import StandbyVolume, serve_kubelet
+    from cw_snapshot.coordinator.kubernetes.driver.run_control import PodRunControl
+    from cw_snapshot.coordinator.kubernetes.driver.service import PodDriver
     from cw_snapshot.coordinator.node.gpu import fleet_start
     from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
     from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
     from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
-    from cw_snapshot.coordinator.standby.driver.csi import StandbyVolume, serve_kubelet
-    from cw_snapshot.coordinator.standby.driver.run_control import PodRunControl
-    from cw_snapshot.coordinator.standby.driver.service import PodDriver
 
     api = KubernetesApi.in_cluster()
     documents = PodRunDocuments(KubernetesStore(api, runs_namespace(namespace)))

@@ -40,7 +40,7 @@ def kubernetes_webhook_command(port: int, save_seconds: int, steering_dir: Path 
     \b
     cw-snapshot kubernetes-webhook --port 10250 --save-seconds 300 /certificate
     """
-    from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.webhook import serve_webhook
+    from cw_snapshot.coordinator.kubernetes.admission.webhook import serve_webhook
 
     has_ipv6 = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if has_ipv6 else socket.AF_INET

@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from prometheus_client import Metric
 
     from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics
+    from cw_snapshot.coordinator.kubernetes.runner.fleet import KubernetesFleet
     from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
     from cw_snapshot.coordinator.policy.budgets.keeper import BudgetEnforcer
     from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
     from cw_snapshot.coordinator.policy.fleet.view import FleetView
-    from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
-    from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
     from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+    from cw_snapshot.coordinator.slurm.runner.fleet import SlurmFleet
 
 
 @command(
@@ -91,6 +91,7 @@ def run_command(
         FabricMonitor,
         read_verdict,
     )
+    from cw_snapshot.coordinator.kubernetes.runner.fleet import KubernetesFleet
     from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
     from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
     from cw_snapshot.coordinator.policy.budgets.keeper import BudgetEnforcer
@@ -107,14 +108,13 @@ def run_command(
     from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
     from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
     from cw_snapshot.coordinator.policy.jobs.state import StateStore
-    from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
     from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
     from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps, runner_lock
-    from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
     from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
     from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
     from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_shared_store
+    from cw_snapshot.coordinator.slurm.runner.fleet import SlurmFleet
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.prepare_state_dir()
@@ -263,7 +263,7 @@ def _try_repository(settings: Settings, api: KubernetesApi | None) -> None:
     only a warning, since it may be back by then.
     """
     from cw_snapshot.coordinator.config.open_repository import open_repository
-    from cw_snapshot.coordinator.policy.kubernetes.new_repository import create_if_missing
+    from cw_snapshot.coordinator.kubernetes.runner.new_repository import create_if_missing
 
     try:
         if api:

@@ -29,8 +29,8 @@ from cw_snapshot.coordinator.records.commands import digest_of_variables
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
-from cw_snapshot.coordinator.standby.slurm import on_begin, on_term, restorer, service
-from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
+from cw_snapshot.coordinator.slurm.node import on_begin, on_term, restorer, service
+from cw_snapshot.coordinator.slurm.node.caller import CallingTask
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 from tests.release.schedulers import files
 from tests.support.slurm_records import RUNNING_JOB

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.kubernetes.admission.wrapping import patch_for
+from cw_snapshot.coordinator.kubernetes.driver.run_control import PodRunControl
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import patch_for
-from cw_snapshot.coordinator.standby.driver.run_control import PodRunControl
 
 DEFAULT_POLICY = Path(__file__).parents[3] / "deploy/kubernetes/base/policy.yaml"
 INDEX = "batch.kubernetes.io/job-completion-index"
@@ -98,7 +98,7 @@ def evict(pod: Any, now: float, grace: int | None = None) -> None:
 
 
 if __name__ == "__main__":
-    from cw_snapshot.coordinator.standby.driver.service import PodDriver
+    from cw_snapshot.coordinator.kubernetes.driver.service import PodDriver
 
     objects_file, folder, state_dir = map(Path, sys.argv[1:])
     settings = Settings(state_dir)

@@ -8,8 +8,8 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.kubernetes.driver.run_control import AskingPod, PodRunControl
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
-from cw_snapshot.coordinator.standby.driver.run_control import AskingPod, PodRunControl
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal
 from tests.support.kubernetes.table_api import TableApi
 

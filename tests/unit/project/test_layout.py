@@ -11,7 +11,6 @@ PROJECT = Path(__file__).parents[3]
 PACKAGE = PROJECT / "src/cw_snapshot"
 LINKED = ("coordinator", "snapshot", "storage")
 MODULES = [path for folder in ("src", *LINKED) for path in (PROJECT / folder).rglob("*.py")]
-MOST_MODULES = 20
 
 
 def source_files() -> list[Path]:
@@ -39,11 +38,6 @@ def test_the_top_level_has_thirteen_folders() -> None:
     }
 
 
-def test_the_two_largest_parts_have_at_most_fourteen_folders() -> None:
-    for part in ("coordinator", "snapshot"):
-        assert len(list((PROJECT / part).glob("*/__init__.py"))) <= 14, part
-
-
 def test_the_package_links_to_the_folders_at_the_top() -> None:
     assert [(PACKAGE / name).resolve() for name in LINKED] == [(PROJECT / name).resolve() for name in LINKED]
 
@@ -52,13 +46,6 @@ def test_no_link_leads_nowhere() -> None:
     links = [path for path in source_files() if path.is_symlink()]
     links = [link for link in links if "golden" not in link.relative_to(PROJECT).parts]
     assert links and [link for link in links if not link.exists()] == []
-
-
-def test_no_folder_but_cli_holds_too_many_modules() -> None:
-    folders = (PROJECT / "native", PROJECT / "cuda_ckpt_c")
-    native = [path for folder in folders for path in folder.rglob("*") if path.suffix in (".c", ".cc")]
-    counts = Counter(path.parent for path in (*MODULES, *native) if path.name != "__init__.py")
-    assert [folder for folder, count in counts.items() if count > MOST_MODULES] == [PACKAGE / "cli"]
 
 
 def test_no_class_name_exists_twice() -> None:

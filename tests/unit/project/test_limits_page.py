@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.dataplane.request_limits import MOST_REQUESTS
 from cw_snapshot.coordinator.host import slurm_allocation
 from cw_snapshot.coordinator.host.logs import files as files_of_logs
 from cw_snapshot.coordinator.host.logs import handler, lines
+from cw_snapshot.coordinator.kubernetes.driver.service import MOST_OF_CONTAINER
 from cw_snapshot.coordinator.node.monitoring import log_excerpts
 from cw_snapshot.coordinator.node.phases import upload
 from cw_snapshot.coordinator.node.quotas import calls, connections
@@ -25,12 +26,11 @@ from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
 from cw_snapshot.coordinator.records.jobs import local
 from cw_snapshot.coordinator.records.jobs.index.entries import RECENT
+from cw_snapshot.coordinator.records.kubernetes.run_record import MOST_PODS
 from cw_snapshot.coordinator.records.operations import expiry
 from cw_snapshot.coordinator.records.store.interface import MAX_DOCUMENT_BYTES
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import MOST_PODS
+from cw_snapshot.coordinator.slurm.node import service as slurm_service
 from cw_snapshot.coordinator.standby import request, service
-from cw_snapshot.coordinator.standby.driver.service import MOST_OF_CONTAINER
-from cw_snapshot.coordinator.standby.slurm import service as slurm_service
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.container.volumes import walk
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE

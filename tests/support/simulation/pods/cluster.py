@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.kubernetes.admission.wrapping import PROTECT_LABEL, patch_for
+from cw_snapshot.coordinator.kubernetes.driver.run_control import PodRunControl
+from cw_snapshot.coordinator.kubernetes.driver.service import PodDriver
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import PROTECT_LABEL, patch_for
-from cw_snapshot.coordinator.standby.driver.run_control import PodRunControl
-from cw_snapshot.coordinator.standby.driver.service import PodDriver
 from cw_snapshot.coordinator.standby.service import serve_standbys
 from tests.support.simulation.cluster import _run_command
 from tests.support.simulation.pods.api_server import api_server

@@ -9,9 +9,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.kubernetes.driver import service as driver
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
-from cw_snapshot.coordinator.standby.driver import service as driver
 from cw_snapshot.snapshot.kernel.procfs import OpenDescriptor
 from cw_snapshot.snapshot.runtimes.container import Container
 from tests.support.simulation import kernel

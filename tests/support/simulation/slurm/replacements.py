@@ -17,9 +17,9 @@ from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
-from cw_snapshot.coordinator.standby import slurm
-from cw_snapshot.coordinator.standby.slurm import tasks
-from cw_snapshot.coordinator.standby.slurm.caller import SingleFlightCache
+from cw_snapshot.coordinator.slurm import node as slurm_node
+from cw_snapshot.coordinator.slurm.node import tasks
+from cw_snapshot.coordinator.slurm.node.caller import SingleFlightCache
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.runtimes.container import SLURM, Container
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
@@ -34,7 +34,7 @@ from tests.support.simulation.slurm.wrapper import Wrapper, listeners, parents
 
 _AGENTS_MODULES = [
     importlib.import_module(module.name)
-    for module in pkgutil.iter_modules(slurm.__path__, f"{slurm.__name__}.")
+    for module in pkgutil.iter_modules(slurm_node.__path__, f"{slurm_node.__name__}.")
 ]
 
 # -- the agent's socket ---------------------------------------------------------------------------
@@ -126,10 +126,10 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.records.slurm.local_tasks:read": _read_memfd,
         "coordinator.records.slurm.local_tasks:leave_mark": _leave_mark,
         # What only inspects real processes and cgroups.
-        "coordinator.standby.slurm.containers:_launched": lambda _: [],
-        "coordinator.standby.slurm.containers:has_own_paths": _returning(False),
-        "coordinator.standby.slurm.connections:leaving": _returning([]),
-        "coordinator.standby.slurm.obstacles:of_wrapped": _obstacle,
+        "coordinator.slurm.node.containers:_launched": lambda _: [],
+        "coordinator.slurm.node.containers:has_own_paths": _returning(False),
+        "coordinator.slurm.node.connections:leaving": _returning([]),
+        "coordinator.slurm.node.obstacles:of_wrapped": _obstacle,
         "coordinator.node.phases.container_limits:ContainerLimits": _returning(no_limits),
         "coordinator.node.jobs.start_checks:in_container": _no_findings,
         "coordinator.node.jobs.start_checks:is_trusted_with_root": _returning(False),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
-from cw_snapshot.coordinator.standby.slurm.service import serve_tasks
+from cw_snapshot.coordinator.slurm.node.service import serve_tasks
 from tests.support.simulation.scheduler import Machine, ViolationError, scheduler
 from tests.support.simulation.slurm.commands import Commands
 from tests.support.simulation.slurm.controller import Controller, PlainTask, SlurmJob, Step

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cw_snapshot.coordinator.kubernetes.runner.grants import TakeGranter, read_grants
 from cw_snapshot.coordinator.policy.budgets import inventory, storage
 from cw_snapshot.coordinator.policy.budgets.bandwidth import BandwidthBudget, TakeDemand, needed_bandwidth
 from cw_snapshot.coordinator.policy.budgets.inventory import StorageInventory
@@ -16,10 +17,9 @@ from cw_snapshot.coordinator.policy.budgets.pilot import needs_of_observed
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.fleet.expiry import delete_unpinned
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
-from cw_snapshot.coordinator.policy.kubernetes.grants import TakeGranter, read_grants
-from cw_snapshot.coordinator.policy.slurm.interruptions import InterruptionCounter
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.slurm.runner.interruptions import InterruptionCounter
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.pins import pin
 from cw_snapshot.storage.catalog.repository import Repository

@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from cw_snapshot.coordinator.policy.jobs.state import HOOK_FAILED, JobStats
-from cw_snapshot.coordinator.policy.slurm.fleet import JOB_LABEL, SlurmFleet
+from cw_snapshot.coordinator.slurm.runner.fleet import JOB_LABEL, SlurmFleet
 
 HIDDEN = "a hook failed; see the runner's log"
 

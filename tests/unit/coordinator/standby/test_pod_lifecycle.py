@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.kubernetes.driver import service
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure, StartAnew
@@ -22,7 +23,6 @@ from cw_snapshot.coordinator.records.store.typed import list_as
 from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
 from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveResult
 from cw_snapshot.coordinator.standby import on_ended, resume_or_start
-from cw_snapshot.coordinator.standby.driver import service
 from cw_snapshot.coordinator.standby.unchanged import run_notes, saver
 from cw_snapshot.coordinator.standby.unchanged.run_notes import RunNotResumedError
 from tests.support.kubernetes.table_api import evict

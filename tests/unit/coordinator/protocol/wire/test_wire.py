@@ -12,13 +12,13 @@ import pytest
 from google.protobuf import descriptor_pb2
 from grpc_tools import protoc
 
+from cw_snapshot.coordinator.kubernetes.driver import kubelet_subset_pb2
 from cw_snapshot.coordinator.protocol.relay import relay_pb2
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import frames, remote_errors
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2
-from cw_snapshot.coordinator.standby.driver import kubelet_subset_pb2
 from cw_snapshot.errors import ExitCode, InternalError
 from cw_snapshot.legacy.coordinator_claims import BrokerGoneError, WireBroker, answer_claim
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES

@@ -1,0 +1,257 @@
+"""Finds the run that a pod belongs to, and its rank there. Pure, given a way to read the pod's owners.
+
+A run is the set of pods that train together, across restarts. It is named after the owner that lives just as
+long. A JobSet makes new Jobs at each restart, so the JobSet is the run, and not its Jobs. A CronJob or a
+workflow makes a new Job for each run, so there the Job is the run.
+
+A user writes labels and owners at will. So every owner is read from the pod's own namespace.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
+from cw_snapshot.coordinator.kubernetes.admission import retries
+from cw_snapshot.coordinator.kubernetes.admission.wrapping import (
+    JOB,
+    LWS,
+    PYTORCH_JOB,
+    controller_of,
+    gpus_in,
+    is_of_leader_worker_set,
+    kind_of,
+    labels_of,
+)
+from cw_snapshot.coordinator.records.kubernetes.run_record import MOST_PODS, PodRun
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import true_conditions
+
+ReadOwner = Callable[[str], Any]
+"""Returns the object at an API path, or None."""
+_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
+_SHOWN_OF_NAME = 24
+_INDEX = "batch.kubernetes.io/job-completion-index"
+_JOBSET = "jobset.sigs.k8s.io/"
+_KUBEFLOW = "training.kubeflow.org/"
+_LAUNCHER_KINDS = ("RayJob", "MPIJob")
+"""Their Job only starts the work, in other pods."""
+_END_CONDITIONS = {"Complete", "Completed", "Succeeded", "Failed", "SuccessCriteriaMet", "FailureTarget"}
+
+
+@dataclass(frozen=True, slots=True)
+class RunMember:
+    run: PodRun
+    rank: int = 0
+    reason: UnprotectedReason | None = None
+    """Why no job of this shape can be protected."""
+    no_retry: retries.NoRetry | None = None
+
+
+def member_of(pod: Any, read: ReadOwner) -> RunMember:
+    """Return a pod's run and rank. A pod without a known owner gets a run that serves only to list it."""
+    reference = controller_of(pod)
+    owners = _OwnerReader(pod["metadata"]["namespace"], read)
+    try:
+        if kind_of(reference) == JOB:
+            member = _of_job(pod, owners)
+        elif kind_of(reference) == PYTORCH_JOB:
+            member = _of_pytorch_job(pod, owners)
+        elif is_of_leader_worker_set(pod):
+            member = _of_leader_worker_set(pod, owners)
+        else:
+            return _unprotected_member(pod, reference, "other-owner" if reference else "no-owner")
+    except _OwnerGoneError:
+        return _unprotected_member(pod, reference, "no-owner")
+    except (LookupError, TypeError, ValueError, ArithmeticError) as error:  # a label is missing, or no number
+        log_dropped(error)
+        return _unprotected_member(pod, reference, "no-ranks")
+    if member.run.size > MOST_PODS:
+        return replace(member, reason=UnprotectedReason("too-many"))
+    if not 0 <= member.rank < member.run.size:
+        return replace(member, reason=member.reason or UnprotectedReason("no-ranks"))
+    return member
+
+
+def is_over(run: PodRun, read: ReadOwner) -> bool:
+    """Return whether a run's owner has finished, has failed or is deleted. A suspended one is not over."""
+    owner = read(run.owner_path)
+    if owner is None or owner["metadata"]["uid"] != run.owner_uid:
+        return True
+    return bool(owner["metadata"].get("deletionTimestamp") or true_conditions(owner) & _END_CONDITIONS)
+
+
+def has_succeeded(run: PodRun, read: ReadOwner) -> bool:
+    owner = read(run.owner_path)
+    is_same_owner = owner is not None and owner["metadata"]["uid"] == run.owner_uid
+    return is_same_owner and bool(true_conditions(owner) & {"Complete", "Completed", "Succeeded"})
+
+
+def has_known_ranks(job: Any) -> bool:
+    """Return whether a Job's pods do its work themselves, and each of them has a fixed rank."""
+    if controller_of(job).get("kind") in _LAUNCHER_KINDS:
+        return False
+    count = pod_count(job["spec"])
+    return count <= 1 or (job["spec"].get("completionMode") == "Indexed" and count <= MOST_PODS)
+
+
+class _OwnerGoneError(Exception):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class _OwnerReader:
+    namespace: str
+    read: ReadOwner
+
+    def get(self, api: str, plural: str, reference: Mapping[str, Any]) -> tuple[Any, PodRun]:
+        """Return an owner, and a run that names it."""
+        name = reference["name"]
+        path = f"/apis/{api}/namespaces/{self.namespace}/{plural}/{name}"
+        # Kubernetes does not check a reference's name, and `../` in it would lead out of the namespace.
+        owner = self.read(path) if _NAME.fullmatch(name) else None
+        if owner is None or reference.get("uid") not in (None, owner["metadata"]["uid"]):
+            raise _OwnerGoneError
+        uid = owner["metadata"]["uid"]
+        run_name = f"{name[:_SHOWN_OF_NAME]}-{_digest(uid)}"
+        return owner, PodRun(self.namespace, run_name, f"{reference['kind']}/{name}", path, uid)
+
+
+def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
+    job, run = owners.get("batch/v1", "jobs", controller_of(pod))
+    controller = controller_of(job)
+    if controller.get("kind") in _LAUNCHER_KINDS:
+        return _unprotected_member(pod, controller, "other-owner")
+    if kind_of(controller) == "jobset.x-k8s.io/v1alpha2/JobSet":
+        return _of_job_set(pod, job, owners)
+    spec = job["spec"]
+    selector = f"batch.kubernetes.io/job-name={job['metadata']['name']}"
+    run = _with_pods(run, pod_count(spec), selector, [spec["template"]])
+    if _has_independent_pods(spec):
+        index = _index_of(pod)
+        run = replace(_separate_run(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}")
+        return RunMember(run, no_retry=retries.of_job(job, pod, run.size))
+    return RunMember(run, _index_of(pod), _why_no_ranks([spec]), retries.of_job(job, pod, run.size))
+
+
+def _of_job_set(pod: Any, job: Any, owners: _OwnerReader) -> RunMember:
+    reference = controller_of(job)
+    job_set, run = owners.get("jobset.x-k8s.io/v1alpha2", "jobsets", reference)
+    controller = controller_of(job_set)
+    if controller.get("kind") == "TrainJob":
+        run = replace(run, title=f"TrainJob/{controller['name']}")
+
+    # A *part* is one of the JobSet's replicated jobs: several Jobs from one template.
+    parts = {part["name"]: part for part in job_set["spec"]["replicatedJobs"]}
+    own_part = labels_of(pod)[f"{_JOBSET}replicatedjob-name"]
+    # A part whose completion the others wait for, such as a TrainJob's download, is a run of its own.
+    needs = [need for part in parts.values() for need in part.get("dependsOn", ())]
+    prerequisites = {need["name"] for need in needs if need["status"] == "Complete"}
+    is_prerequisite = own_part in prerequisites
+    run_parts = [own_part] if is_prerequisite else [name for name in parts if name not in prerequisites]
+    specs = {name: parts[name]["template"]["spec"] for name in run_parts}
+    sizes = [parts[name].get("replicas", 1) * pod_count(specs[name]) for name in run_parts]
+    selector = (
+        f"{_JOBSET}jobset-name={reference['name']},{_JOBSET}replicatedjob-name in ({','.join(run_parts)})"
+    )
+    run = _with_pods(run, sum(sizes), selector, [spec["template"] for spec in specs.values()])
+
+    # Ranks count through the parts, then through a part's Jobs, then through a Job's pods.
+    earlier_jobs = int(labels_of(pod)[f"{_JOBSET}job-index"])
+    pods_of_earlier_parts = sum(sizes[: run_parts.index(own_part)])
+    rank = pods_of_earlier_parts + earlier_jobs * pod_count(specs[own_part]) + _index_of(pod)
+    # JobSet's webhook makes its Jobs indexed by default.
+    reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
+    if is_prerequisite:
+        run = _separate_run(run, own_part)
+    return RunMember(run, rank, reason, retries.of_job_set(job_set, job, pod, pod_count(specs[own_part])))
+
+
+def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
+    job, run = owners.get("kubeflow.org/v1", "pytorchjobs", controller_of(pod))
+    replicas = {role.lower(): spec for role, spec in sorted(job["spec"]["pytorchReplicaSpecs"].items())}
+    sizes = {role: spec.get("replicas", 1) for role, spec in replicas.items()}
+    selector = f"{_KUBEFLOW}job-name={job['metadata']['name']}"
+    run = _with_pods(run, sum(sizes.values()), selector, [spec["template"] for spec in replicas.values()])
+
+    labels = labels_of(pod)
+    is_worker = labels[f"{_KUBEFLOW}replica-type"].lower() == "worker"
+    first_rank_of_role = sizes.get("master", 0) if is_worker else 0
+    elastic = job["spec"].get("elasticPolicy") or {}
+    bounds = {elastic.get("minReplicas"), elastic.get("maxReplicas")} - {None}
+    run = replace(run, is_elastic=len(bounds) > 1)
+    rank = first_rank_of_role + int(labels[f"{_KUBEFLOW}replica-index"])
+    return RunMember(run, rank, no_retry=retries.of_pytorch_job(job))
+
+
+def _of_leader_worker_set(pod: Any, owners: _OwnerReader) -> RunMember:
+    """Each group is a run. Its workers belong to its leader, so only a label names their owner."""
+    labels = labels_of(pod)
+    reference = {"kind": "LeaderWorkerSet", "name": labels[f"{LWS}name"]}
+    owner, run = owners.get("leaderworkerset.x-k8s.io/v1", "leaderworkersets", reference)
+    group = str(int(labels[f"{LWS}group-index"]))
+    spec = owner["spec"]["leaderWorkerTemplate"]
+    templates = [spec[name] for name in ("leaderTemplate", "workerTemplate") if name in spec]
+    selector = f"{LWS}name={reference['name']},{LWS}group-index={group}"
+    group_size = int(pod["metadata"]["annotations"][f"{LWS}size"])
+    run = _with_pods(_separate_run(run, group), group_size, selector, templates)
+    # In a rolling update, the owner is ahead of most groups.
+    run = replace(run, template=labels[f"{LWS}template-revision-hash"])
+    return RunMember(run, int(labels[f"{LWS}worker-index"]))
+
+
+def _unprotected_member(pod: Any, reference: Mapping[str, Any], code: str) -> RunMember:
+    owner = reference or {"kind": "Pod", **pod["metadata"]}
+    run = PodRun(pod["metadata"]["namespace"], _digest(owner["uid"]), f"{owner['kind']}/{owner['name']}")
+    return RunMember(run, reason=UnprotectedReason(code, owner["kind"] if code == "other-owner" else ""))
+
+
+def _with_pods(run: PodRun, size: int, selector: str, templates: Iterable[Any]) -> PodRun:
+    """Return the run with its size, its pods' selector, and a digest that changes with what they run."""
+    containers = [container for template in templates for container in template["spec"]["containers"]]
+    # Only these fields: Kueue changes others each time that it admits a job.
+    programs = [
+        [container.get(key) for key in ("image", "command", "args", "env")] for container in containers
+    ]
+    gpus = any(map(gpus_in, containers))
+    return replace(run, size=int(size), selector=selector, template=_digest([size, programs]), gpus=gpus)
+
+
+def _separate_run(run: PodRun, part: str) -> PodRun:
+    """Return the run of those of an owner's pods that are independent of its others."""
+    readable_prefix = run.name.rpartition("-")[0]
+    return replace(
+        run, name=f"{readable_prefix}-{_digest([run.owner_uid, part])}", title=f"{run.title}/{part}"
+    )
+
+
+def pod_count(job_spec: Any) -> int:
+    return int(job_spec.get("completions") or job_spec.get("parallelism", 1))
+
+
+def _index_of(pod: Any) -> int:
+    return int((pod["metadata"].get("annotations") or {}).get(_INDEX, 0))
+
+
+def _has_independent_pods(job_spec: Any) -> bool:
+    """Return whether a Job's indexes need not run together, as in a sweep."""
+    if job_spec.get("completionMode") != "Indexed":
+        return False
+    return job_spec.get("parallelism", 1) < pod_count(job_spec) or "backoffLimitPerIndex" in job_spec
+
+
+def _why_no_ranks(job_specs: Iterable[Any]) -> UnprotectedReason | None:
+    for spec in job_specs:
+        has_ranks = spec.get("completionMode") == "Indexed" and not _has_independent_pods(spec)
+        if pod_count(spec) > 1 and not has_ranks:
+            return UnprotectedReason("no-ranks")
+    return None
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:10]

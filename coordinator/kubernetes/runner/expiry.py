@@ -1,0 +1,112 @@
+"""Deletes the snapshots and records of runs that nothing will resume.
+
+A run is one Kubernetes workload, such as a Job, across the restarts of its pods. When it ends or starts anew,
+its job id is "abandoned", and that job's snapshots expire `KEPT` later.
+
+A record's `generation` describes the run's present job id. Its method `anew` abandons that id for a new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.kubernetes.admission.census import census_of
+from cw_snapshot.coordinator.kubernetes.admission.runs import ReadOwner, has_succeeded, is_over
+from cw_snapshot.coordinator.kubernetes.admission.wrapping import WRAPPED_LABEL
+from cw_snapshot.coordinator.kubernetes.runner.view import PUBLISH_SECONDS
+from cw_snapshot.coordinator.policy.config.model import KEPT
+from cw_snapshot.coordinator.policy.fleet.expiry import delete_unpinned
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import UNWRAPPED, PodRunRecord
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
+from cw_snapshot.storage.catalog.repository import Repository
+
+
+def expire_runs(
+    documents: PodRunDocuments,
+    read: ReadOwner,
+    opened: Callable[[], Repository],
+    now: float,
+    kept_completed: timedelta = KEPT,
+) -> Iterator[str]:
+    """Delete what has expired, and yield the id of each deleted snapshot. A suspended run keeps its own.
+
+    :param read: reads the workload's object from the API server, to tell whether the run has ended.
+    :param opened: returns the repository; called only if there is something to delete.
+    :param kept_completed: as the policy file's `keep_completed_for`.
+    """
+    # Remove the reports on takes that no runner renews any more.
+    for takes in documents.takes():
+        if now - takes.at > 2 * PUBLISH_SECONDS:
+            documents.publish_takes(takes.job, None)
+    for record in documents.runs():
+        run = record.run
+        expired = set()
+        for job, since in record.abandoned.items():
+            if now - since > (kept_completed if record.has_completed else KEPT).total_seconds():
+                is_early = now - since <= KEPT.total_seconds()
+                has_left = yield from delete_unpinned(
+                    opened(), job, f"kubernetes:{run.namespace}", 0, since, is_early
+                )
+                if not has_left:
+                    expired.add(job)
+        tidy = partial(
+            _tidied,
+            expired=expired,
+            is_ended=is_over(run, read),
+            is_complete=has_succeeded(run, read),
+            now=now,
+        )
+        if tidy(record) != record:
+            documents.change(run.namespace, run.name, tidy)
+
+
+def abandon_overtaken(documents: PodRunDocuments, api: KubernetesApi, now: float) -> Iterator[str]:
+    """Give up the saved work of runs that go on in unwrapped pods, and yield their job ids.
+
+    Unwrapped pods run without cw-snapshot, and don't call its CSI driver, so nothing else notices them. Their
+    wrapped successors would go back to the old snapshot, and rewind the files.
+    """
+    for record in documents.runs():
+        if not record.generation.may_have_snapshot:
+            continue
+        run = record.run
+        selector = f"{run.selector},!{WRAPPED_LABEL}"
+        pods = api.get(pod_path(run.namespace), lambda pod_list: pod_list["items"], labelSelector=selector)
+        if census_of(pods or (), (), now).unwrapped_at > record.generation.since:
+            documents.change(run.namespace, run.name, partial(_abandon_job, job=record.job, now=now))
+            yield record.job
+
+
+def _abandon_job(record: PodRunRecord | None, *, job: str, now: float) -> PodRunRecord | None:
+    return record.anew(now, UNWRAPPED) if record and record.job == job else record
+
+
+def _tidied(
+    record: PodRunRecord | None, *, expired: set[str], is_ended: bool, is_complete: bool, now: float
+) -> PodRunRecord | None:
+    """Return the record without its expired jobs, or None if the record can be deleted."""
+    if record is None:
+        return None
+    if is_ended and record.generation.may_have_snapshot:
+        record = record.anew(now)
+    abandoned = {job: since for job, since in record.abandoned.items() if job not in expired}
+    # The owner may be deleted soon after its end, so its success is recorded.
+    record = replace(record, abandoned=abandoned, has_completed=record.has_completed or is_complete)
+    return record if abandoned or not is_ended else None
+
+
+def ended_runs(documents: PodRunDocuments, read: ReadOwner) -> dict[tuple[str, str], float]:
+    """Return when each job of an ended run was abandoned, by its owner and id. A run that goes on may still
+    return to an abandoned job.
+    """
+    return {
+        (f"kubernetes:{record.run.namespace}", job): since
+        for record in documents.runs()
+        if record.abandoned and is_over(record.run, read)
+        for job, since in record.abandoned.items()
+    }

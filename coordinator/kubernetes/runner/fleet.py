@@ -1,0 +1,304 @@
+"""The policy runner's work for the Kubernetes namespaces that are labelled for protection.
+
+Every runner publishes how the takes of its own jobs go. The leader also posts Events, has the metrics, and
+lets snapshots expire. No pod's start or eviction depends on any of that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import replace
+from functools import cache, partial
+
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.kubernetes.runner.expiry import abandon_overtaken, ended_runs, expire_runs
+from cw_snapshot.coordinator.kubernetes.runner.grants import TakeGranter, demands_of_pods, read_grants
+from cw_snapshot.coordinator.kubernetes.runner.listing import (
+    KubernetesFacts,
+    ListedRun,
+    labelled_namespaces,
+    read_kubernetes,
+)
+from cw_snapshot.coordinator.kubernetes.runner.rebuilding import rebuild_runs
+from cw_snapshot.coordinator.kubernetes.runner.steering import PodSteerer
+from cw_snapshot.coordinator.kubernetes.runner.view import PUBLISH_SECONDS, judged_runs
+from cw_snapshot.coordinator.policy.budgets.admission import TakeAdmission
+from cw_snapshot.coordinator.policy.budgets.bandwidth import TakeDemand
+from cw_snapshot.coordinator.policy.config.model import KEPT, PolicyDocument
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
+from cw_snapshot.coordinator.policy.fleet.reasons import SHORT_GRACE_FIX, pod_event_text
+from cw_snapshot.coordinator.policy.fleet.repeating import repeat
+from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
+from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import (
+    LONGEST_TEXT,
+    RUN_LABEL,
+    UNWRAPPED,
+    PodJobTakes,
+)
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreDeniedError
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store_check import RENEW_SECONDS, StoreChecker
+from cw_snapshot.coordinator.records.unprotected import (
+    UnprotectedReason,
+    publish_node_fault,
+    read_node_faults,
+)
+from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
+from cw_snapshot.errors import CwError
+
+_NOTE_SECONDS = 2
+_GRANT_SECONDS = 5
+_LOOK_SECONDS = 20
+_ABANDON_SECONDS = 60
+_EXPIRY_SECONDS = 900
+_EVENT_SECONDS = 1800
+"""How often an Event is posted again. Kubernetes deletes an Event after an hour."""
+_EVENTS_IN_A_LOOK = 200
+"""Warnings come first. The first look of a large cluster must not hold up the view."""
+_NO_EVENT = ("too-young", "resuming", "opted-out", "own-wrapper", "tasks-ended")
+"""The reasons that get no Event: healthy jobs pass through these states, or their owners have chosen them."""
+
+
+def _event_of(job: FleetJob) -> tuple[str, EventReason, str]:
+    """Return a word for a job's verdict, and the reason and text of its Event."""
+    if job.code:
+        return job.code, EventReason.UNPROTECTED, pod_event_text(UnprotectedReason(job.code, job.evidence))
+    if job.is_short_of_grace:
+        text = f"This job is protected, but {job.short_grace_text}. Fix: {SHORT_GRACE_FIX}"
+        return "short-grace", EventReason.SHORT_GRACE, text
+    return "protected", EventReason.PROTECTED, "This job is protected: it has a fresh snapshot"
+
+
+class KubernetesFleet:
+    def __init__(
+        self,
+        api: KubernetesApi,
+        settings: Settings,
+        leads: Callable[[], bool],
+        log: Callable[[str], None],
+        admission: TakeAdmission | None = None,
+    ) -> None:
+        self.policy: PolicyDocument | None = None
+        self.settings = settings
+        """The global settings, with the policy file's repository."""
+        self._api = api
+        self._documents = PodRunDocuments.of(settings)
+        self._leads = leads
+        self._log = log
+        self._takes: list[tuple[PodJobTakes, str]] = []
+        """For each of this runner's jobs: how its takes go, and the name of its run if it has one."""
+        self._published: dict[PodJobTakes, float] = {}
+        """When each of those reports was last published. A report that has changed is a new key."""
+        self._posted: dict[tuple[str, str], tuple[str, float]] = {}
+        """By namespace and pod: the last verdict that was posted there, and when."""
+        self._view: FleetView | None = None
+        self._checker = StoreChecker(self._documents.store)
+        self._steerer = PodSteerer(api, self._documents, log)
+        self._admission = admission or TakeAdmission()
+        self._granter: TakeGranter | None = None
+        self._demands: list[TakeDemand] = []
+        self._observed: list[ListedRun] = []
+        """The observed runs of the last look."""
+        self._interrupted: list[float] = []
+
+    async def run(self, _on_change: Callable[[], None]) -> None:
+        """Work until cancelled."""
+        loops = [
+            ("the takes of pods can't be published", self._publish, _NOTE_SECONDS, lambda: True),
+            ("the leader's grants can't be read", self._read_grants, _GRANT_SECONDS, self._needs_grants),
+            ("the labelled namespaces can't be listed", self._look, _LOOK_SECONDS, self._leads),
+            ("the outcomes of pods can't be counted", self._count, _LOOK_SECONDS, self._leads),
+            ("unwrapped pods can't be looked for", self._abandon, _ABANDON_SECONDS, self._leads),
+            ("departed nodes can't be forgotten", self._forget_departed_nodes, _EXPIRY_SECONDS, self._leads),
+            ("snapshots of ended runs can't expire", self._expire, _EXPIRY_SECONDS, self._leads),
+            ("the runs can't be compared with the repository", self._check_store, RENEW_SECONDS, self._leads),
+            ("saved runs can't be steered", self._steer, _LOOK_SECONDS, self._leads),
+        ]
+        await asyncio.gather(
+            *(
+                repeat(failure, partial(asyncio.to_thread, work), seconds, when, self._log)
+                for failure, work, seconds, when in loops
+            )
+        )
+
+    def note_jobs(self, jobs: Sequence[RunningJob], states: Mapping[str, PolicyJobState]) -> None:
+        takes_with_runs = []
+        for job in jobs:
+            if not job.namespace or job.id not in states:
+                continue
+            stats = states[job.id].stats
+            failure = stats.public_failure(PolicyTask.TAKE.value)[:LONGEST_TEXT]
+            fresh_until = stats.fresh_until()
+            takes = PodJobTakes(
+                job.id,
+                job.namespace,
+                job.labels.get(POD_LABEL, ""),
+                bool(stats.newest),
+                failure,
+                safe_at=stats.safe_at,
+                stale_at=fresh_until if math.isfinite(fresh_until) else None,  # JSON has no infinity
+                cost=stats.save_cost(),
+                refusal=stats.refusal,
+                gpu_costs=stats.gpu_costs,
+                gpu_kinds=None if stats.gpu_kinds is None else tuple(stats.gpu_kinds),
+                stored_bytes=stats.stored_bytes if stats.good else None,
+                every=stats.interval(),
+                is_waiting=job.id in self._admission.waiting_pods,
+            )
+            takes_with_runs.append((takes, job.labels.get(RUN_LABEL, "")))
+        self._takes = takes_with_runs
+
+    def view(self, _silent: Set[str] = frozenset()) -> FleetView | None:
+        return self._view if self._leads() else None
+
+    def with_gpus(self, jobs: Sequence[RunningJob]) -> Sequence[RunningJob]:
+        return jobs  # only the leader knows them, and it weighs the jobs itself
+
+    def saving_jobs(self) -> set[str]:
+        return set()
+
+    def demands_of_others(self) -> Sequence[TakeDemand]:
+        return self._demands
+
+    def ended_jobs(self) -> dict[tuple[str, str], float]:
+        if labelled_namespaces(self._api) is None:
+            return {}
+        return ended_runs(self._documents, cache(lambda path: self._api.get(path, dict, cached=False)))
+
+    def pop_interruptions(self) -> list[float]:
+        return [self._interrupted.pop() for _ in range(len(self._interrupted))]
+
+    def _needs_grants(self) -> bool:
+        has_budget = bool(self.policy and self.policy.bandwidth)
+        if not (has_budget and self._admission.waiting_pods):
+            # An earlier grant must not start the next take, and the first take must ask too.
+            self._admission.grants = frozenset() if has_budget else None
+            return False
+        return True
+
+    def _read_grants(self) -> None:
+        grants = None
+        with dropping(CwError):  # takes go on while the API server is away
+            grants = read_grants(open_store(self.settings), runtime.time())
+        self._admission.grants = grants
+
+    def _grant(self, facts: KubernetesFacts, now: float) -> None:
+        self._demands = demands_of_pods(facts, now)
+        rate = self.policy.bandwidth if self.policy else None
+        if rate:
+            if self._granter is None or self._granter.budget.rate != rate:
+                self._granter = TakeGranter(open_store(self.settings), rate)
+            self._granter.grant(facts, self._demands, now)
+
+    def _count_interruptions(self, facts: KubernetesFacts, observed: list[ListedRun], now: float) -> None:
+        """Count the runs of the last look that have a disrupted pod now. A pod that has gone between two
+        looks is missed, since nothing tells why it has.
+        """
+
+        def is_disrupted(listed: ListedRun) -> bool:
+            return any((listed.run.namespace, pod) in facts.disrupted_pods for pod in listed.pods)
+
+        self._interrupted += [
+            listed.gpus * max(0, now - listed.started) for listed in self._observed if is_disrupted(listed)
+        ]
+        self._observed = [listed for listed in observed if not is_disrupted(listed)]
+
+    def _publish(self) -> None:
+        """Publish how each job's takes go, if that has changed or `PUBLISH_SECONDS` have passed."""
+        now = runtime.time()
+        self._published = {takes: self._published.get(takes, 0) for takes, _ in self._takes}
+        for takes, run in self._takes:
+            if now - self._published.get(takes, 0) < PUBLISH_SECONDS:
+                continue
+            with dropping(ClusterStoreDeniedError):  # the chart's `protect` is off
+                if run and takes.has_snapshot:  # the take itself may not have reached the API server
+                    self._documents.note_takes(run, takes)
+                self._documents.publish_takes(takes.job, replace(takes, at=now))
+            self._published[takes] = now
+
+    def _look(self) -> None:
+        """Update the view of the running jobs, and post each job's verdict as an Event."""
+        try:
+            facts = read_kubernetes(self._api, self._documents, open_store(self.settings))
+        except Exception:
+            self._view = None
+            raise
+        if facts is None or self.settings.cluster is None:
+            self._view = None
+            return
+        now = runtime.time()
+        judged = list(judged_runs(facts, set(ClusterFile.load(self.settings.cluster).nodes), now))
+        self._view = FleetView([job for _, job in judged])
+        self._count_interruptions(facts, [listed for listed, job in judged if job.is_observed], now)
+        self._grant(facts, now)
+        first_pods = {(listed.run.namespace, listed.pods[0]) for listed, _ in judged}
+        self._posted = {pod: posted for pod, posted in self._posted.items() if pod in first_pods}
+        due = [(listed, job) for listed, job in judged if self._is_event_due(listed, job, now)]
+        due.sort(key=lambda pair: not pair[1].code)
+        for listed, job in due[:_EVENTS_IN_A_LOOK]:
+            self._post_verdict(listed, job, now)
+
+    def _is_event_due(self, listed: ListedRun, job: FleetJob, now: float) -> bool:
+        verdict, posted_at = self._posted.get((listed.run.namespace, listed.pods[0]), ("", -math.inf))
+        is_current = verdict == _event_of(job)[0] and now - posted_at < _EVENT_SECONDS
+        return job.code not in _NO_EVENT and not is_current
+
+    def _post_verdict(self, listed: ListedRun, job: FleetJob, now: float) -> None:
+        pod = (listed.run.namespace, listed.pods[0])
+        verdict, reason, text = _event_of(job)
+        # The driver may have posted the first verdict already. A later one is posted even if the pod has had
+        # it before, since its owner goes by the newest Event.
+        once = "" if pod in self._posted else verdict
+        post_event(self._api, *pod, reason, text, once=once)
+        self._posted[pod] = (verdict, now)
+
+    def _count(self) -> None:
+        with dropping(ClusterStoreDeniedError):  # the chart's `protect` is off
+            self._documents.hand_over_outcomes(open_store(self.settings))
+
+    def _abandon(self) -> None:
+        """Give up the snapshots of runs that have gone on in unwrapped pods."""
+        is_protection_on = labelled_namespaces(self._api) is not None
+        if is_protection_on:
+            for job in abandon_overtaken(self._documents, self._api, runtime.time()):
+                self._log(f"job {job} will not be resumed: {UNWRAPPED}")
+
+    def _check_store(self) -> None:
+        if labelled_namespaces(self._api):
+            self._checker.renew(partial(rebuild_runs, self.settings, self._api, self._documents, self._log))
+
+    def _steer(self) -> None:
+        is_protection_on = labelled_namespaces(self._api) is not None
+        if is_protection_on:
+            self._steerer.steer(self.settings)
+
+    def _expire(self) -> None:
+        is_protection_on = labelled_namespaces(self._api) is not None
+        if not is_protection_on:
+            return
+        # Bypass the API server's cache: a new workload that it lacks would count as deleted.
+        read_owner = cache(lambda path: self._api.get(path, dict, cached=False))
+        get_repository = cache(lambda: audit.audit_deletions(self.settings, open_repository(self.settings)))
+        kept_completed = self.policy.keep_completed_for if self.policy else KEPT
+        for snapshot in expire_runs(
+            self._documents, read_owner, get_repository, runtime.time(), kept_completed
+        ):
+            self._log(f"snapshot {snapshot} has expired: nothing resumes its run")
+
+    def _forget_departed_nodes(self) -> None:
+        """Delete the faults of nodes that have left. An autoscaler gives each new node another name."""
+        if self.settings.cluster:
+            store = open_store(self.settings)
+            for node in read_node_faults(store).keys() - ClusterFile.load(self.settings.cluster).nodes.keys():
+                publish_node_fault(store, node, None)

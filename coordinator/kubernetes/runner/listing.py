@@ -1,0 +1,211 @@
+"""Reads from the API server the running jobs of the namespaces that are labelled for protection."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache
+from http import HTTPStatus
+from typing import Any
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.kubernetes.admission import wrapping
+from cw_snapshot.coordinator.kubernetes.admission.runs import ReadOwner, RunMember, member_of
+from cw_snapshot.coordinator.policy.fleet.reasons import OBSERVED
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord
+from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRun, PodRunRecord
+from cw_snapshot.coordinator.records.protection_switch import read_switch
+from cw_snapshot.coordinator.records.store.interface import ClusterStore
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason, read_node_faults
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, has_ended, pod_path, true_conditions
+
+_NAMESPACES = "/api/v1/namespaces"
+_SERVICES = ("ReplicaSet", "ReplicationController", "DaemonSet", "StatefulSet", "Node")
+"""The kinds of owners whose pods are no jobs."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListedRun:
+    """A run with at least one running pod."""
+
+    run: PodRun
+    pods: list[str]
+    """The names of those pods, by rank."""
+    nodes: list[str]
+    gpus: int
+    reason: UnprotectedReason | None
+    """Why the run can't be protected, as far as its pods and their owner show."""
+    save_seconds: int = 0
+    """What admission has added to its pods' grace periods, at least."""
+    no_retries: UnprotectedReason | None = None
+    """Why its owner would not survive the next eviction."""
+    started: float = 0
+    """When its newest pod has started."""
+
+
+@dataclass(frozen=True, slots=True)
+class KubernetesFacts:
+    runs: list[ListedRun]
+    records: list[PodRunRecord]
+    takes: list[PodJobTakes]
+    warnings: list[str]
+    node_faults: Mapping[str, UnprotectedReason] = field(default_factory=dict)
+    stopped_drivers: list[DriverRecord] = field(default_factory=list)
+    is_off: bool = False
+    """Whether `cluster protection off` is in force."""
+    disrupted_pods: Set[tuple[str, str]] = frozenset()
+    """The namespace and name of each pod that is being evicted or preempted, or has lost its node."""
+
+
+def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
+    """Return the value of our label by namespace; None if the chart's `protect` is off."""
+    status, answer = api.call("GET", _NAMESPACES, None, api.limit, labelSelector=wrapping.PROTECT_LABEL)
+    if status == HTTPStatus.FORBIDDEN:
+        return None
+    if status != HTTPStatus.OK:
+        raise KubernetesApiError(host=api.host, path=_NAMESPACES, why=f"{status} {answer.get('message')}")
+    return {
+        namespace["metadata"]["name"]: wrapping.labels_of(namespace)[wrapping.PROTECT_LABEL]
+        for namespace in answer["items"]
+    }
+
+
+def read_kubernetes(
+    api: KubernetesApi, documents: PodRunDocuments, cluster_store: ClusterStore
+) -> KubernetesFacts | None:
+    """Read the running jobs and what the runners have recorded. Return None if no namespace has our label.
+
+    :raises CwError: the API server does not answer.
+    """
+    namespaces = labelled_namespaces(api)
+    if not namespaces:
+        return None
+    runs: list[ListedRun] = []
+    warnings = []
+    waiting_nodes = set()
+    disrupted_pods = set()
+    read = _reader_of_lists(api)
+    for namespace, label_value in namespaces.items():
+        if label_value in ("true", "observe"):
+            pods = _items(
+                api, pod_path(namespace), fieldSelector="status.phase!=Succeeded,status.phase!=Failed"
+            )
+            runs += runs_among(pods, read, is_observed=label_value == "observe")
+            disrupted_pods |= {
+                (namespace, pod["metadata"]["name"])
+                for pod in pods
+                if "DisruptionTarget" in true_conditions(pod)
+            }
+            waiting_nodes |= {pod["spec"].get("nodeName") for pod in pods if _needs_driver_now(pod)}
+        elif label_value != "false":
+            warnings.append(
+                f"namespace {namespace} is not protected: its label {wrapping.PROTECT_LABEL} must be `true` "
+                "or `observe`"
+            )
+    warnings += _missing_drivers(api, sorted(filter(None, waiting_nodes)))
+    return KubernetesFacts(
+        runs,
+        documents.runs(),
+        documents.takes(),
+        warnings,
+        read_node_faults(cluster_store),
+        stopped_drivers(cluster_store, runtime.time()),
+        read_switch(documents.store).is_off,
+        disrupted_pods,
+    )
+
+
+def runs_among(pods: Sequence[Any], read: ReadOwner, *, is_observed: bool = False) -> Iterator[ListedRun]:
+    """Group the running pods of one namespace into runs.
+
+    :param is_observed: the namespace's label says `observe`, so admission leaves its pods alone.
+    """
+    members: defaultdict[str, list[tuple[RunMember, Any]]] = defaultdict(list)
+    for pod in filter(_is_of_running_job, pods):
+        member = member_of(pod, read)
+        members[member.run.name].append((member, pod))
+    for ranked in members.values():
+        ranked.sort(key=lambda pair: pair[0].rank)
+        first_member, _ = ranked[0]
+        run_pods = [pod for _, pod in ranked]
+        unwrapped = [pod for pod in run_pods if not wrapping.is_wrapped(pod)]
+        reason = first_member.reason
+        no_retries = next((member.no_retry.reason for member, _ in ranked if member.no_retry), None)
+        if unwrapped:
+            reason = wrapping.why_left_alone(unwrapped[0]) or reason
+            if is_observed:
+                reason = reason or _why_only_observed(unwrapped[0], no_retries)
+            reason = reason or UnprotectedReason("not-wrapped")
+        yield ListedRun(
+            first_member.run,
+            [pod["metadata"]["name"] for pod in run_pods],
+            sorted({pod["spec"]["nodeName"] for pod in run_pods}),
+            sum(wrapping.gpus_in(container) for pod in run_pods for container in pod["spec"]["containers"]),
+            reason,
+            min(map(wrapping.save_seconds_of, run_pods)),
+            no_retries,
+            max(map(_start_time, run_pods)),
+        )
+
+
+def _why_only_observed(pod: Any, no_retries: UnprotectedReason | None) -> UnprotectedReason:
+    """Return what the driver would have against a pod that admission would wrap."""
+    shared_volume = wrapping.empty_dir_of_sidecar(pod)
+    if shared_volume:
+        return UnprotectedReason("shared-empty-dir", shared_volume)
+    return no_retries or UnprotectedReason(OBSERVED)
+
+
+def _start_time(pod: Any) -> float:
+    text = pod["status"].get("startTime")
+    return datetime.fromisoformat(text).timestamp() if text else 0
+
+
+def _is_of_running_job(pod: Any) -> bool:
+    if pod["status"]["phase"] != "Running" or has_ended(pod):
+        return False
+    if MIGRATING in wrapping.labels_of(pod):  # it has left its Job, whose new pod stands for it
+        return False
+    return wrapping.controller_of(pod).get("kind") not in _SERVICES or wrapping.is_of_leader_worker_set(pod)
+
+
+def _needs_driver_now(pod: Any) -> bool:
+    return wrapping.is_wrapped(pod) and pod["status"]["phase"] == "Pending"
+
+
+def _missing_drivers(api: KubernetesApi, nodes: Sequence[str]) -> Iterator[str]:
+    """Yield a warning for each of these nodes on which our CSI driver is not registered."""
+    if not nodes:
+        return
+    registered = set()
+    for csi_node in _items(api, "/apis/storage.k8s.io/v1/csinodes"):
+        drivers = csi_node["spec"].get("drivers") or ()
+        if any(driver["name"] == wrapping.DRIVER for driver in drivers):
+            registered.add(csi_node["metadata"]["name"])
+    for node in nodes:
+        if node not in registered:
+            command = f"kubectl get pods -n cw-snapshot --field-selector spec.nodeName={node}"
+            yield f"wrapped pods can't start on {node}, which has no driver; see `{command}`"
+
+
+def _items(api: KubernetesApi, path: str, **query: str) -> list[Any]:
+    return api.get(path, lambda listing: list(listing["items"]), cached=True, **query) or []
+
+
+def _reader_of_lists(api: KubernetesApi) -> ReadOwner:
+    """Return a reader that makes one request for all owners of a kind in a namespace."""
+
+    @cache
+    def owners(path: str) -> dict[str, Any]:
+        return {owner["metadata"]["name"]: owner for owner in _items(api, path)}
+
+    def read(path: str) -> Any:
+        list_path, _, name = path.rpartition("/")
+        return owners(list_path).get(name)
+
+    return read

@@ -1,0 +1,205 @@
+"""Why a Slurm task on this node can't be protected: snapshotted, and resumed after a requeue.
+
+Our Slurm plugin wraps a task by putting cw-task in front of it. Below that runs cw-reaper, and below that the
+task's command, the root of its tree. `policy/fleet/reasons.py` has the words for each reason's code.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Mapping
+
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.records.slurm.fleet_rules import SOCKET
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.slurm.node import containers
+from cw_snapshot.legacy.slurm_scripts import would_fail_at_step
+from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.credentials import call_as, of_account
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.trusted_paths import resolve, stat_path
+from cw_snapshot.snapshot.runtimes import sandboxes
+from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client, uid_of
+
+_STATE_VARIABLE = "SLURM_CW_SNAPSHOT"
+_LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")
+_MPI_DAEMONS = ("orted", "prted", "hydra_")
+_LOG_NAMES = (".log", ".out", ".err", "/log", "/log.txt")
+_STDOUT = 1
+_SPARES_WRITABLE = "/memfd:cw-task-spares-writable (deleted)"
+"""A wrapper that has this empty memfd gives Apptainer no mounts (native/slurm/writable_images.c)."""
+
+
+def of_unwrapped(pid: int) -> UnprotectedReason | None:
+    """Return why the plugin has put no cw-task in front of a task; None if that is only starting."""
+    if procfs.read_stat(pid).comm == "cw-task":
+        return None
+    # Apptainer replaces the variables of its own process, and passes them on to the container.
+    processes = containers.first_processes(pid)
+    variables = next((given for given in map(environment_of, processes) if "SLURM_JOB_ID" in given), {})
+    # If the plugin has chosen not to wrap the task, this variable has the code of its reason.
+    state = variables.get(_STATE_VARIABLE, "")
+    if re.fullmatch(r"[a-z-]{1,20}", state):
+        return UnprotectedReason(state)
+    if not variables and containers.is_apptainer(pid):
+        return UnprotectedReason("container", "it has no cw-task, and Apptainer hides the plugin's reason")
+    if _is_in_container(pid, os.getpid()):
+        if _is_remapped(pid):
+            return UnprotectedReason("container-root")
+        if state and not _has_closed_root(pid) and not _has_agent(pid):
+            return UnprotectedReason("container-mounts")
+    return UnprotectedReason("not-wrapped" if state else "no-plugin")
+
+
+def _is_in_container(pid: int, outside: int) -> bool:
+    return _has_closed_root(pid) or sandboxes.identity(pid) != sandboxes.identity(outside)
+
+
+def _has_closed_root(pid: int) -> bool:
+    """Return whether a process's root folder is a user's FUSE mount. That serves only its user namespace
+    (fs/fuse/dir.c, fuse_allow_current_process), and so neither us nor a restored job.
+    """
+    try:
+        sandboxes.identity(pid)
+    except PermissionError:
+        return True
+    return False
+
+
+def _is_remapped(pid: int) -> bool:
+    """Return whether a process's user namespace shows its user as root."""
+    ranges = (line.split() for line in (procfs.PROC / f"{pid}/uid_map").read_text().splitlines())
+    return any(inner == "0" and outer != "0" for inner, outer, _ in ranges)
+
+
+def _has_agent(pid: int, socket: str = str(SOCKET)) -> bool:
+    """Return whether a process in a container finds our socket at a path, where its wrapper will look."""
+    root = ContainerRoot(pid)
+
+    def is_ours() -> bool:
+        # Only a name that root has made is compared. In enroot, /run may be a link.
+        return os.path.samestat(stat_path(resolve(socket, root), root), SOCKET.stat())
+
+    with dropping(OSError):
+        return call_as(of_account(uid_of(pid)), is_ours)
+    return False
+
+
+def around_container(outer: int, inner: int, *, is_batch: bool) -> UnprotectedReason | None:
+    """Return what keeps a task in Apptainer from being resumed, outside the container. All of that starts
+    again after a requeue.
+
+    :param outer, inner: the pids of the task's two cw-reapers.
+    """
+    names = containers.outside(outer)
+    front = procfs.read_stat(inner).ppid
+    for pid, name in names.items():
+        with dropping(OSError, procfs.ProcessGoneError):  # it has exited
+            if is_batch and name == "srun":
+                return UnprotectedReason("between-steps")
+            if pid != front and name not in _LOG_FILTERS and not containers.may_run_beside(pid):
+                return UnprotectedReason("container", f"{name} runs beside the container")
+
+    def stream(pid: int, fd: int) -> str:
+        return os.readlink(procfs.PROC / f"{pid}/fd/{fd}")
+
+    if stream(inner, 0) not in (stream(outer, 0), os.devnull):
+        return UnprotectedReason("input")
+    if stream(inner, _STDOUT) == stream(outer, _STDOUT):
+        return None
+    if _empties_results(inner):
+        return UnprotectedReason("output")
+    reader = _consumer_of(names, front)
+    return UnprotectedReason("piped-output", reader) if reader else None
+
+
+def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason | None:
+    """Return what is known beforehand to keep a task from being resumed. A take checks the rest.
+
+    :param reaper, root: the pids of its cw-reaper and of its command.
+    :param is_batch: the task is the job's batch script, and not one that srun has started.
+    """
+    if _has_closed_root(reaper):
+        return UnprotectedReason("container-fuse")
+    names = containers.first_processes(root)
+    if not {"cw-snapshot", "cw-standby"}.isdisjoint(names.values()):
+        return UnprotectedReason("own-wrapper")
+    reader = _consumer_of_steps(names) if is_batch else ""
+    if reader:
+        return UnprotectedReason("piped-output", reader)
+    for pid, name in names.items():
+        with dropping(OSError, procfs.ProcessGoneError):  # it has exited
+            starts_steps = is_batch and (name == "srun" or would_fail_at_step(reaper, pid))
+            if starts_steps:
+                return UnprotectedReason("between-steps")
+            if _is_in_container(pid, reaper):
+                return _of_unwrapped_container(pid, reaper)
+    if _is_in_container(reaper, os.getpid()):
+        if _is_remapped(reaper):
+            return UnprotectedReason("container-root")
+        if not (_has_agent(reaper) or _has_agent(reaper, containers.INNER_SOCKET)):
+            return UnprotectedReason("container-mounts")
+
+    variables = environment_of(reaper)
+    is_mpi_daemon = not is_batch and names.get(root, "").startswith(_MPI_DAEMONS)
+    if is_mpi_daemon or has_mpi_client(reaper, variables):
+        return UnprotectedReason("mpi", "it uses MPI")
+    if "PMI_FD" in variables:
+        return UnprotectedReason("mpi", "pmi2 connects every task, and pmix only those that use MPI")
+    refusals = hard_refusals(reaper)
+    return UnprotectedReason("takes-fail", str(refusals[0])) if refusals else None
+
+
+def _of_unwrapped_container(pid: int, reaper: int) -> UnprotectedReason:
+    """Return why a process below a wrapper is in a container that has no inner wrapper."""
+    if _is_remapped(pid):
+        return UnprotectedReason("container-root")
+    if any(descriptor.target == _SPARES_WRITABLE for descriptor in procfs.descriptors(reaper)):
+        return UnprotectedReason("container-writable")
+    return UnprotectedReason("container")
+
+
+def _consumer_of_steps(names: Mapping[int, str]) -> str:
+    """Return the name of a process that computes something from an srun's output, as in `srun … | sort`.
+
+    It would start again after a requeue, and give a wrong result from only the rest.
+    """
+    return _consumer_of(names, *(pid for pid, name in names.items() if name == "srun"))
+
+
+def _consumer_of(names: Mapping[int, str], *sources: int) -> str:
+    pipes: dict[int, dict[int, str]] = {}
+    for pid in names:
+        with dropping(OSError, procfs.ProcessGoneError):
+            pipes[pid] = {
+                descriptor.fd: descriptor.target
+                for descriptor in procfs.descriptors(pid)
+                if descriptor.target.startswith("pipe:")
+            }
+
+    # Follow each source's output down its pipeline. The loop appends the harmless log filters that it passes.
+    writers = [pid for pid in pipes if pid in sources]
+    for writer in writers:
+        for pid, pipe_by_fd in pipes.items():
+            ends = [fd for fd, pipe in pipe_by_fd.items() if pipe == pipes[writer].get(_STDOUT)]
+            # The link has the permissions of its descriptor (proc(5)).
+            is_reader = any((procfs.PROC / f"{pid}/fd/{fd}").lstat().st_mode & stat.S_IRUSR for fd in ends)
+            if is_reader and pid not in writers:
+                if names[pid] not in _LOG_FILTERS or _empties_results(pid):
+                    return names[pid]
+                writers.append(pid)
+    return ""
+
+
+def _empties_results(pid: int) -> bool:
+    """Return whether a process, if started again, would truncate a file that is no log, as in
+    `grep loss >results.csv`. The plugin asks the same about srun itself.
+    """
+    target = os.readlink(procfs.PROC / f"{pid}/fd/{_STDOUT}")
+    flags = int(procfs.fdinfo(pid, _STDOUT).split()[3], 8)  # it begins with "pos: N flags: OCTAL"
+    is_file = target.startswith("/") and not target.startswith("/dev/")
+    return is_file and not flags & os.O_APPEND and not target.endswith(_LOG_NAMES)

@@ -1,0 +1,255 @@
+"""Answers a task that waits after a requeue: whether it starts from the top, or is being restored.
+
+Slurm runs a requeued job's batch script again, as a new attempt. Our wrapper cw-task holds back a task and
+repeats its question until the answer is final (docs/internals/slurm.md).
+
+- The batch script starts at once, unless it was saved itself. It is told which of its steps may resume.
+- For a step, rank 0 looks for a matching saved step, and starts a process that restores it (`restorer.py`).
+  If that step ran in Apptainer, the tasks start, and a wrapper in the container asks in their place.
+  All tasks follow the outcome in the job's record, `record.starts[step]`. It is `waiting` or `restoring`, and
+  in the end `resumed`, `anew` (start from the top) or `failed`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from functools import partial
+
+from cw_snapshot._system.launcher import INHERIT, NULL, HelperProcess, python_module
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW, read_switch
+from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.coordinator.records.slurm.documents import restore_hold
+from cw_snapshot.coordinator.records.slurm.job_record import (
+    SlurmJobRecord,
+    container_digests,
+    step_digests,
+)
+from cw_snapshot.coordinator.records.slurm.starts_anew import count_starts_anew, way_back
+from cw_snapshot.coordinator.records.store_check import last_check
+from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.slurm.node import containers
+from cw_snapshot.coordinator.slurm.node.caller import CallingTask, SingleFlightCache
+from cw_snapshot.coordinator.slurm.node.dated_names import (
+    dated_name_used_later,
+    random_name_used_later,
+    script_of,
+)
+from cw_snapshot.coordinator.slurm.node.handlers import trees_of_task
+from cw_snapshot.coordinator.slurm.node.tasks import wrapped_task
+from cw_snapshot.coordinator.slurm.rules.attempts import enter_attempt, is_of_another_job
+from cw_snapshot.coordinator.slurm.rules.rebuilding import may_be_behind, rebuild_record
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.kernel.access.credentials import of_account
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+
+_log = logging.getLogger(__name__)
+_RESTORER = "cw_snapshot.coordinator.slurm.node.restorer"
+_OLD_TIME = (
+    "resumed with the date or time in its first command, so it still writes to the paths of that start"
+)
+_REBUILD_SECONDS = 60
+"""How long a script waits for the repository, if only that can tell whether the job has saved work."""
+_answers = SingleFlightCache[str]()
+_restoring: set[int] = set()
+"""The steps for which a restorer of this agent runs, each as the pid of its slurmstepd."""
+
+
+def answer(caller: CallingTask, waited: int) -> str:
+    """Return `wait`, `restoring`, `restored [LINE]`, `fail`, `enter CONTAINER`, or `start STEPS LINE`.
+
+    STEPS has the numbers of the steps that may resume, between commas, or is `-`. LINE is for the user.
+
+    :param waited: the seconds for which the task has waited.
+    :raises CwError: the store or Slurm is away. The task then asks again, until its own time is over.
+    """
+    # A step's tasks on this node share one answer. Rank 0 has its own, since it also starts the restorer.
+    key = (caller.daemon, caller.facts.rank == 0, caller.facts.container)
+    seconds_left = caller.facts.wait_seconds - waited
+    word = _answers.get(key, partial(_decide, caller, seconds_left), caller.poll_seconds)
+    if caller.facts.container and word.startswith("restored"):
+        local_tasks.leave_mark(containers.outer_reaper(caller.peer.pid), local_tasks.ADOPTED)
+    return word
+
+
+def _decide(caller: CallingTask, seconds_left: int) -> str:
+    # Look in this order: a restore is in the record before its trees run.
+    has_tree = trees_of_task(caller.settings, caller.facts.rank, caller.peer.pid, caller.peer.starttime)
+    record = caller.job_record()
+    # The cluster's store has lost the restore, and a start from the top would end the restored tree.
+    if has_tree and not (record and record.has_restored(caller.step.step)):
+        return "restored"
+
+    has_decision = record and record.attempt == caller.facts.restarts and BATCH in record.starts
+    if caller.step.step == BATCH and not has_decision:
+        return _begin_script(caller, record, seconds_left)
+    return _follow_start(caller, record, seconds_left) if record else "start -"
+
+
+def _begin_script(caller: CallingTask, record: SlurmJobRecord | None, seconds_left: int) -> str:
+    """Enter the requeue into the job's record, and tell the batch script which steps may resume."""
+    documents = caller.documents
+    is_complete = last_check(documents.store).is_recent(runtime.time())
+    if record is None and is_complete:
+        return "start -"
+    job = slurm_queue.single_job(caller.step.job)
+    if job is None or not job.holds_nodes:  # it has been requeued again, and Slurm is about to end the task
+        return "wait"
+    if record and is_of_another_job(record, job):
+        record = None
+    if may_be_behind(record, job) and not is_complete:
+        try:
+            record = rebuild_record(caller.settings, documents, job) or record
+        except (CwError, TimeoutError) as error:
+            _log.info("Slurm job %s may have snapshots that its record lacks: %s", job.name, error)
+            if caller.facts.wait_seconds - seconds_left < min(_REBUILD_SECONDS, caller.facts.wait_seconds):
+                return "wait"
+    if record is None:
+        return "start -"
+
+    if record.attempt < job.attempt:
+        record = enter_attempt(documents, record, job)
+    # An agent of c2abaf65 may load this file after an upgrade, and lacks what steering imports.
+    from cw_snapshot.coordinator.slurm.rules.steering import requeues_for_other_nodes
+
+    if requeues_for_other_nodes(caller.settings, documents, record, job):
+        return "wait"
+    record = documents.change_if_needed(record, lambda stored: setattr(stored, "has_begun", True))
+    numbers = record.waiting_numbers
+    if BATCH in numbers or BATCH in record.starts:
+        return _follow_start(caller, record, seconds_left)
+    return _start(caller, record, f",{','.join(numbers)}," if numbers else "-", record.why_anew)
+
+
+def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) -> str:
+    """Answer from the step's recorded outcome. While there is none, rank 0 keeps a restorer running."""
+    step = caller.step.step
+    documents = caller.documents
+    is_first = caller.facts.rank == 0
+    # At rank 0's first question, `match` compares the step with the saved ones, and enters it in `starts`.
+    task = wrapped_task(caller.peer.pid) if is_first and step not in record.starts else None
+    if task:
+        digests = step_digests(step, task["folder"], task["command"], node_lists.parse(record.nodes))
+        record = documents.change(
+            record, lambda stored: stored.match(step, task["size"], digests, task["variables"])
+        )
+
+    record = _check_dates(caller, record)
+    saved = record.awaited_container(step)
+    if saved and not caller.facts.container:
+        return f"enter {saved.container}"
+    record = _check_container(caller, record)
+
+    has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
+    if not has_restorer:
+        record = _check_wait(caller, record, seconds_left)
+
+    start = record.starts.get(step)
+    if start and start.outcome == "resumed":
+        return f"restored {_OLD_TIME}" if start.has_old_time else "restored"
+    if start and start.outcome == "failed":
+        return "fail"
+    if start and start.outcome == "anew":
+        return _start(caller, record, "-", start.why)
+
+    needs_restorer = not has_restorer and caller.daemon not in _restoring
+    if is_first and needs_restorer:
+        _restoring.add(caller.daemon)
+        runtime.start_thread(_run_restorer, caller, seconds_left, name="restorer")
+    return "restoring" if has_restorer else "wait"
+
+
+def _check_wait(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) -> SlurmJobRecord:
+    """Decide that a step without a restorer starts from the top, if it is not to wait for one any more."""
+    if seconds_left < 0:
+        why = "the agent on the node of its first task does not work"
+        cause = OutcomeCause.NOT_RESUMED_IN_TIME
+    elif read_switch(caller.documents.store).is_off:
+        why = WHY_STARTED_ANEW
+        cause = OutcomeCause.CHANGED
+    else:
+        return record
+    return caller.documents.change(record, lambda stored: stored.start_anew(caller.step.step, why, cause))
+
+
+def _check_dates(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
+    """Decide that the step starts from the top, if its script would not find what it writes when resumed."""
+    step = caller.step.step
+    # A resumed script keeps its own variables. And rank 0 decides, before it starts the restorer.
+    if step == BATCH or caller.facts.rank or caller.daemon in _restoring:
+        return record
+    start = record.starts.get(step)
+    task = wrapped_task(caller.peer.pid) if start and start.outcome == "waiting" else None
+    if not (start and task):
+        return record
+    saved = next(saved for saved in record.steps if saved.id == start.id)
+    environment = environment_of(caller.peer.pid)
+    has_old_date = start.has_old_time or saved.dates != task.get("dates", "")
+    # The digest of the variables leaves out those that are named like TMPDIR.
+    may_have_old_name = saved.variables != task["variables"] or any("TMP" in name for name in environment)
+    script = script_of(record.number) if has_old_date or may_have_old_name else ""
+    dated_name = dated_name_used_later(script) if has_old_date else ""
+    name = dated_name or random_name_used_later(script, environment)
+    if not name:
+        return record
+    what = "date" if dated_name else "random name"
+    why = f"the script uses ${name} after step {step}, and that has another {what} than before the requeue"
+    return caller.documents.change(record, lambda stored: stored.start_anew(step, why, OutcomeCause.CHANGED))
+
+
+def _check_container(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
+    """Decide that the step starts from the top, if its waiting container is not the saved one."""
+    step = caller.step.step
+    saved = record.awaited_container(step)
+    if saved is None:
+        return record
+    # An earlier container was adopted in its place, as when a loop skips its finished rounds.
+    if saved.state != "unfinished":
+        return caller.documents.change(record, lambda stored: stored.start_anew(step, ""))
+    task = wrapped_task(caller.peer.pid) if caller.facts.rank == 0 else None
+    nodes = node_lists.parse(record.nodes)
+    if task is None or saved.has_container_command(container_digests(task["folder"], task["command"], nodes)):
+        return record
+    why = f"container {saved.container} of step {step} has another command or folder than before the requeue"
+    return caller.documents.change(record, lambda stored: stored.start_anew(step, why, OutcomeCause.CHANGED))
+
+
+def _start(caller: CallingTask, record: SlurmJobRecord, steps: str, why: str) -> str:
+    """Return the answer `start`. With a reason `why` saved work is given up, also put back checkpoints."""
+    if not why:
+        return f"start {steps}"
+    why = "".join(filter(str.isprintable, " ".join(why.split())))  # it may have names of files
+    _log.info("Slurm step %s starts from the top: %s", caller.step, why)
+    _put_back(caller, record)
+    if caller.facts.rank == 0:
+        count_starts_anew(caller.documents.store, record)
+    return f"start {steps} starting from the top, because {why}; snapshots are kept{way_back(record)}"
+
+
+def _put_back(caller: CallingTask, record: SlurmJobRecord) -> None:
+    """Put back the checkpoints that a restore has set aside, since the job will look for its newest."""
+    for step in record.steps:
+        with dropping(OSError, CwError):  # no reason to keep a job from starting
+            job = ClusterJobStore.of(caller.settings).find(step.id) if step.state != "finished" else None
+            if not job or not job.restored_from:
+                continue
+            if step not in record.running:
+                CheckpointMoves(step.id, [step.folder], job.command, ROOT, of_account(record.uid)).put_back()
+
+
+def _run_restorer(caller: CallingTask, seconds_left: int) -> None:
+    command = python_module(_RESTORER, caller.step.job, caller.step.step, caller.peer.uid, seconds_left)
+    environment = {**os.environ, **caller.settings.to_environment()}
+    try:
+        HelperProcess("restorer", command, stdio=(NULL, INHERIT, INHERIT), env=environment).finish()
+        runtime.sleep(2 * caller.poll_seconds)  # until the answers that were read before its end are gone
+    finally:
+        _restoring.discard(caller.daemon)

@@ -1,0 +1,43 @@
+"""Records the end of a protected task."""
+
+from __future__ import annotations
+
+import os
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.protocol.lifecycle.notice import holds_signal
+from cw_snapshot.coordinator.records.jobs.standbys import write_exit_status
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.slurm.node.caller import CallingTask
+from cw_snapshot.coordinator.slurm.node.handlers import trees_of_task
+
+
+def record_end(caller: CallingTask, wait_status: int, *, by_itself: bool) -> None:
+    """Write a task's exit status. If rank 0 has succeeded, also mark its step as finished.
+
+    :param by_itself: the task has got no SIGTERM. After one, many programs exit with 0 although unfinished.
+    """
+    for view in trees_of_task(caller.settings, caller.facts.rank, caller.peer.pid, caller.peer.starttime):
+        # A restored tree has a cw-init of its own, which writes the status.
+        if view.record.init == caller.peer.pid:
+            write_exit_status(view.record, wait_status)
+
+    step = caller.step.step
+    # A task that fails may have lost a peer with its node. If the script goes on, the runner sees that.
+    has_succeeded = by_itself and wait_status == 0 and caller.facts.rank == 0
+    has_handled_signal = not by_itself and os.WIFEXITED(wait_status)
+    record = caller.job_record() if has_succeeded or has_handled_signal else None
+    if record is None:
+        return
+
+    def note_end(stored: SlurmJobRecord) -> None:
+        save = stored.saves.get(step)
+        # Another rank may have got its signal first, and have told this one to stop.
+        may_have_signal = save and save.state.notice.has_handler and not holds_signal(save.state, now)
+        if has_succeeded and not may_have_signal:
+            stored.finish(step)
+        if has_handled_signal and stored.running_step(step) and step not in stored.signalled:
+            stored.signalled.append(step)
+
+    now = runtime.time()
+    caller.documents.change_if_needed(record, note_end)

@@ -1,0 +1,147 @@
+"""Decides whether a task that has exited hides that from Slurm for now. In any doubt it does not.
+
+A batch script goes on when its step exits, and the job then ends for good. So while the job is to be
+requeued, our wrapper cw-task withholds the exit. The requeue's SIGTERM ends that wait. A job is requeued
+
+- after a notice, by its saver;
+- from here, if a resumed task has failed while it repeated work, or perhaps for its old allocation's
+  variables, and deserves a start from the top;
+- by `on_harm.py`, if a take has ended it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.slurm_steps import survey_steps
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.protocol.lifecycle.start import is_own_exit
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs import lost_work
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord
+from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.slurm.node.caller import CallingTask, SingleFlightCache
+from cw_snapshot.coordinator.slurm.node.on_harm import withholds_for_harm
+from cw_snapshot.coordinator.slurm.node.saver_start import keep_saver
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+
+_log = logging.getLogger(__name__)
+OVERTIME_SECONDS = 60
+"""Slurm ends a job up to half a minute after its deadline. If it has not by now, it has changed its mind."""
+_MPI_INIT_SECONDS = 600
+"""The time, before and after its save together, in which a step is expected to reach MPI_Init."""
+_verdicts = SingleFlightCache[bool]()
+_records = SingleFlightCache[SlurmJobRecord | None]()
+
+
+def must_withhold(caller: CallingTask, wait_status: int) -> bool:
+    # Slurm signals a batch script only when it ends the job. No second SIGTERM would end the wait.
+    if caller.step.step == BATCH and caller.facts.state == "terminating":
+        return False
+    exit_code = os.waitstatus_to_exitcode(wait_status)
+    has_failed = caller.facts.state != "terminating" and is_own_exit(exit_code)
+    if wait_status and _may_be_harmed(caller):
+        return True
+    key = (caller.daemon, caller.facts.rank == 0, has_failed)
+    return _verdicts.get(key, partial(_decide, caller, has_failed=has_failed), caller.poll_seconds)
+
+
+def _may_be_harmed(caller: CallingTask) -> bool:
+    # Each task has a mark of its own, so they share only the record.
+    record = _records.get(caller.daemon, caller.job_record, caller.poll_seconds) if caller.facts.gpu else None
+    return record is not None and not record.saves and withholds_for_harm(caller, record)
+
+
+def _decide(caller: CallingTask, *, has_failed: bool) -> bool:
+    record = caller.job_record()
+    if record is None:
+        return False
+    if awaits_requeue(record, caller.step.step, runtime.time()):
+        keep_saver(caller, record, caller.documents)
+        return True
+    # The job that has a notice is about to end in any case, and its failure may be its handler's.
+    if record.saves or record.own_failure == "stands":
+        return False
+    if not record.own_failure and not (has_failed and _may_start_anew(caller, record)):
+        return False
+    try:
+        # All ranks may fail at once, and only one is to ask all nodes.
+        with caller.documents.store.hold(f"slurm/failures/{record.number}"):
+            return _requeue_to_start_anew(caller)
+    except BusyError:
+        return True
+
+
+def awaits_requeue(record: SlurmJobRecord, step: str, now: float) -> bool:
+    """Return whether the job is to be requeued for this step, or that is not decided yet."""
+    save = record.saves.get(step)
+    # A step that has finished by itself lets its script go on.
+    if save is None or record.running_step(step) is None:
+        return False
+    return record.save != "failed" and now < save.state.notice.deadline + OVERTIME_SECONDS
+
+
+def _resumed_step(record: SlurmJobRecord, number: str) -> ProtectedStep | None:
+    # A restored task may fail before its restorer has recorded the success.
+    start = record.starts.get(number)
+    is_resumed = start and start.outcome in ("restoring", "resumed")
+    return next((step for step in record.unfinished if start and is_resumed and step.id == start.id), None)
+
+
+def _may_start_anew(caller: CallingTask, record: SlurmJobRecord) -> bool:
+    """Return whether the failed task deserves a start from the top, as far as its own node can tell."""
+    # It may have given its step something of the old node that the plugin can't renew, as in a file.
+    if caller.step.step == BATCH and record.has_left_resumed_script:
+        return any(step.would_have_restarted for step in record.steps if step.id == record.starts[BATCH].id)
+    step = _resumed_step(record, caller.step.step)
+    if step is None:
+        return False
+    if step.would_have_restarted and _may_have_missed_mpi(caller, record, step):
+        return True
+    view = tree_store(caller.settings.state_dir, caller.facts.rank).find(step.id)
+    failure = lost_work.own_failure(view, would_have_restarted=step.would_have_restarted, has_lost_node=False)
+    return failure.starts_anew
+
+
+def _may_have_missed_mpi(caller: CallingTask, record: SlurmJobRecord, step: ProtectedStep) -> bool:
+    """Return whether a step may have been saved on its way to MPI_Init, which then finds no server.
+
+    Nothing tells that from another failure. But so early, a start from the top costs little.
+    """
+    if (
+        not step.ended_at
+        or step.ended_at - step.adopted + runtime.time() - record.started > _MPI_INIT_SECONDS
+    ):
+        return False
+    return any(name.startswith("PMIX_SERVER_URI") for name in environment_of(caller.peer.pid))
+
+
+def _has_lost_node(caller: CallingTask, record: SlurmJobRecord) -> bool:
+    """Ask the agents, since Slurm notices a node's death only after minutes."""
+    assert caller.settings.cluster is not None
+    name = str(caller.step)
+    question = {name: (record.uid, node_lists.parse(record.nodes))}
+    return bool(survey_steps(Cluster.load(caller.settings.cluster), question)[name].silent)
+
+
+def _requeue_to_start_anew(caller: CallingTask) -> bool:
+    """Decide on the failure, unless another task has. Return whether the job is requeued."""
+    record = caller.job_record()
+    job = slurm_queue.single_job(caller.step.job)
+    if record is None or job is None:
+        return False
+    if not record.own_failure:
+        verdict = "starts-anew" if job.runs and not _has_lost_node(caller, record) else "stands"
+        record = caller.documents.change(record, lambda stored: setattr(stored, "own_failure", verdict))
+        _log.info("Slurm step %s has failed while it repeated work; the verdict is: %s", caller.step, verdict)
+    if record.own_failure != "starts-anew":
+        return False
+    if job.runs and job.attempt == record.attempt:
+        slurm_queue.requeue(job)
+    return True

@@ -1,0 +1,194 @@
+"""Decides whether a task holds back the SIGTERM that Slurm has sent it. In any doubt it does not.
+
+Our wrapper cw-task gets the signal first, and asks the agent again and again. If the job is preempted, the
+signal waits while this node saves the step; `protocol/lifecycle/notice.py` says for how long. The tasks of a
+step on this node share their answers, which are cached by the pid of the step's slurmstepd (`caller.daemon`).
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
+from cw_snapshot.coordinator.policy.jobs.state import read_stats
+from cw_snapshot.coordinator.protocol.lifecycle.notice import (
+    BEGINS_WITHIN,
+    SaveStage,
+    SaveState,
+    StopNotice,
+    fits,
+    holds_signal,
+)
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
+from cw_snapshot.coordinator.records.protection_switch import read_switch
+from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule, rule_for
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.saves import change_save
+from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
+from cw_snapshot.coordinator.slurm.node.caller import CallingTask, SingleFlightCache
+from cw_snapshot.coordinator.slurm.node.handlers import has_handler, sessions_of
+from cw_snapshot.coordinator.slurm.node.on_exit import OVERTIME_SECONDS
+from cw_snapshot.coordinator.slurm.node.saver_start import keep_saver
+from cw_snapshot.coordinator.slurm.rules.notices import ask_for_saves, preemption_notice
+from cw_snapshot.errors import CwError
+from cw_snapshot.legacy.slurm_saves import state_of_runners_save
+
+_log = logging.getLogger(__name__)
+_FIRST_RANKS_SECONDS = 3
+"""For so long after a preemption, only rank 0 records it. Thousands of nodes would compete for one key."""
+_NO_GRACE_SECONDS = 3
+_jobs = SingleFlightCache[SqueueJob | None]()
+_states = SingleFlightCache[SaveState | None]()
+
+
+def answer(caller: CallingTask) -> str:
+    """Return `hold [SECONDS]` or `pass [SECONDS]`.
+
+    The seconds bind the wrapper even if this agent dies or hangs. It holds the signal at most so long, or it
+    withholds the exit of a saved task so long. Wrappers of release c2abaf65 get only the word.
+    """
+    # Ask Slurm directly: waiting for the policy runner's next poll would delay every `scancel`.
+    job = _jobs.get(caller.daemon, partial(slurm_queue.single_job, caller.step.job), caller.poll_seconds)
+    if job is None or not job.preempted:
+        return "pass"
+    # Slurm need not be asked at each repeated question: cw-task delivers a second SIGTERM without asking us.
+    _jobs.keep(caller.daemon, BEGINS_WITHIN)
+    # Rank 0 has its own answer, since it also starts the saver.
+    key = (caller.daemon, caller.facts.rank == 0)
+    state = _states.get(key, partial(_state_of_save, caller, job), caller.poll_seconds)
+    now = runtime.time()
+
+    def until(word: str, moment: float) -> str:
+        return f"{word} {max(0.0, moment - now):.2f}" if caller.facts.withholds_exit else word
+
+    if state and holds_signal(state, now):
+        return until("hold", state.notice.holds_until)
+    ended = state.at_time(now) if state else None
+    why = f"its save is {ended.stage} {ended.cause}".rstrip() if ended else "it has no save of its own"
+    _log.info(
+        "Slurm step %s is preempted, and task %d gets its SIGTERM: %s", caller.step, caller.facts.rank, why
+    )
+    return until("pass", state.notice.deadline + OVERTIME_SECONDS) if state and state.is_saved else "pass"
+
+
+def may_be_saved(job: SqueueJob, record: SlurmJobRecord | None, step: str) -> bool:
+    """Return False if a preempted job's step is known not to be protected, or has no grace time left."""
+    reason = record.reasons.get(step) if record else None
+    # These two reasons are not final: the runner checks them again at a preemption.
+    has_lasting_obstacle = reason and reason.code not in ("no-agent", "tasks-ended")
+    return job.runs and job.may_requeue and not has_lasting_obstacle
+
+
+def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
+    """Note the preemption in the job's record, and return the state of the step's save; None without one."""
+    documents = caller.documents
+    step = caller.step.step
+    record = _current_record(caller, job)
+    if record and not record.cause.resumes:
+        # Without a grace time, Slurm forgets the preemption before the runner has seen it.
+        record = documents.change(record, lambda stored: stored.note_cause(RequeueCause.PREEMPTION))
+    _count_missed_save(caller, record, job)
+    if not may_be_saved(job, record, step):
+        return None
+
+    handles_signal = has_handler(caller.settings, caller.facts.rank, caller.peer.pid, caller.peer.starttime)
+    notice = preemption_notice(job, has_handler=handles_signal)
+    if record and step in record.saves:
+        return _follow(caller, record, notice)
+    rule = _rule_of(caller, job)
+    if rule and rule.mode != "protect":
+        return None
+    if rule is None or rule.save is None:
+        return state_of_runners_save(notice, record.save if record else "")
+    if record and record.save in ("failed", "saved"):
+        return None
+
+    # The runner may yet adopt a step that has just started.
+    is_adopted = record and record.running_step(step)
+    is_left_to_rank_0 = caller.facts.rank and runtime.time() < job.preempted + _FIRST_RANKS_SECONDS
+    if record is None or not is_adopted or is_left_to_rank_0:
+        return SaveState(notice)
+    terms = None
+    with dropping(SlurmRefusedError):
+        terms = slurm_preemption.terms_of(job)
+    record = ask_for_saves(documents, record, job, [step], rule, terms, has_handler=notice.has_handler)
+    return _follow(caller, record, notice)
+
+
+def _current_record(caller: CallingTask, job: SqueueJob) -> SlurmJobRecord | None:
+    record = caller.job_record()
+    # A record that was just rebuilt from a snapshot may still show the save of an earlier attempt.
+    is_outdated = record and job.runs and record.attempt < job.attempt
+    return None if is_outdated else record
+
+
+def _count_missed_save(caller: CallingTask, record: SlurmJobRecord | None, job: SqueueJob) -> None:
+    """Count a step that Slurm ends before anybody has asked for its save. It had no grace time, or it is a
+    batch script, whose preemption nobody has seen in time.
+    """
+    if record is None or job.runs:
+        return
+    step = record.running_step(caller.step.step)
+    now = runtime.time()
+    is_missed = step and not (record.save or caller.facts.rank)
+    # While protection is off, no save is due.
+    if step and is_missed and not read_switch(caller.documents.store).is_off:
+        had_grace_time = now > job.preempted + _NO_GRACE_SECONDS
+        cause = OutcomeCause.NOT_BEGUN if had_grace_time else OutcomeCause.SHORT_NOTICE
+        counted = CountedOutcome(step.id, str(record.attempt), JobOutcome.NOT_SAVED, cause, now)
+        count_outcome(caller.documents.store, counted)
+
+
+def _rule_of(caller: CallingTask, job: SqueueJob) -> FleetRule | None:
+    fleet = caller.documents.fleet()
+    return rule_for(fleet.rules, job.partition, job.account, job.user) if fleet else None
+
+
+def _follow(caller: CallingTask, record: SlurmJobRecord, notice: StopNotice) -> SaveState | None:
+    """Add what this task knows to the recorded save, and keep its saver running."""
+    step = caller.step.step
+    save = record.saves.get(step)
+    if save is None:  # the job was requeued meanwhile
+        return None
+    # A save before a time limit may be under way, whose deadline is later. Without an end of the job, the
+    # recorded deadline is better than ours.
+    known = save.state.notice
+    deadline = notice.deadline if known.at != notice.at else known.deadline
+    own_notice = StopNotice(notice.at, deadline, notice.has_handler)
+    state = save.state.with_notice(own_notice)
+    if state != save.state:
+        change_save(caller.documents, record, step, lambda stored: stored.with_notice(own_notice))
+    if caller.facts.rank == 0 and notice.has_handler and not save.sessions:
+        _note_sessions(caller, record)
+    keep_saver(caller, record, caller.documents)
+    return _unless_too_short(caller, record, state)
+
+
+def _unless_too_short(caller: CallingTask, record: SlurmJobRecord, state: SaveState) -> SaveState:
+    """Return the save as given up if the job's takes show that it can't fit.
+
+    The saver finds the same, and records it. But it needs time to start, and may die with this agent, while
+    a handler may need all of the grace time.
+    """
+    step = record.running_step(caller.step.step)
+    if step is None or state.stage is not SaveStage.ASKED:
+        return state
+    with dropping(CwError):
+        cost = read_stats(cluster_documents(caller.settings), step.id).save_cost()
+        if cost and not fits(state.notice, cost, runtime.time()):
+            return state.given_up(OutcomeCause.SHORT_NOTICE)
+    return state
+
+
+def _note_sessions(caller: CallingTask, record: SlurmJobRecord) -> None:
+    """Do this before the signal is delivered. The processes may be gone when the requeue is decided."""
+    sessions = sessions_of(caller.settings, 0, caller.peer.pid, caller.peer.starttime)
+    caller.documents.change(
+        record, lambda stored: setattr(stored.saves[caller.step.step], "sessions", sessions)
+    )

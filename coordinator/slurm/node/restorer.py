@@ -1,0 +1,309 @@
+"""Restores one step of a requeued job into its waiting tasks, or records that all start from the top.
+
+    python -I -m cw_snapshot.coordinator.slurm.node.restorer JOB STEP UID SECONDS
+
+The agent of the step's rank 0 starts this process. The tasks follow the step's outcome in the Slurm job's
+record. It goes from `waiting` to `restoring`, and ends as one of:
+
+- `resumed`: all trees run;
+- `anew`: no tree runs, and the tasks start their commands from the top;
+- `failed`: the restore has failed but may have left trees running, so the tasks must not start.
+
+Invariant: the record says `restoring` whenever a tree may run, so nobody is told to start then.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import sys
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import Literal
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, survey_steps
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings, load_settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
+from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps, raise_descriptor_limit
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.failures import RestoreInDoubtError, has_lost_node
+from cw_snapshot.coordinator.operations.reports import RestoreReport
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import RestartFacts, StartAnew, why_start_anew
+from cw_snapshot.coordinator.protocol.messages.slurm import WrappedTask
+from cw_snapshot.coordinator.records import requester
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
+from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW, read_switch
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments, restore_hold
+from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW, RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError
+from cw_snapshot.coordinator.recovery.resume.job import Interruption, ResumeOrder, resume_job
+from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
+from cw_snapshot.coordinator.slurm.node.containers import STARTING
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Retry
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.repository import Repository
+
+_log = logging.getLogger("cw_snapshot.coordinator.slurm.node.restorer")
+_BETWEEN_TRIES = 1.0
+_LONGEST_REASON = 600
+
+
+_CAUSES = {
+    RequeueCause.PREEMPTION: OutcomeCause.PREEMPTION,
+    RequeueCause.NODE_FAILURE: OutcomeCause.NODE_FAILURE,
+}
+
+
+class _ToldToStartError(Exception):
+    """Somebody else has decided that the step starts from the top."""
+
+
+class StepRestorer:
+    def __init__(
+        self, settings: Settings, documents: SlurmDocuments, record: SlurmJobRecord, step: str
+    ) -> None:
+        if settings.cluster is None:
+            raise NoClusterError()
+        self._settings = settings
+        self._cluster = Cluster.load(settings.cluster)
+        self._jobs = JobRecords.of(settings)
+        self._documents = documents
+        self._record = record
+        self._step = step
+        self._has_begun = False
+        """Whether the current try has come as far as a restore."""
+        self._saved = next(saved for saved in record.steps if saved.id == record.starts[step].id)
+        self._may_have_trees = record.starts[step].outcome == "restoring"
+        """Whether trees may run already: after a restorer has died, or a restore has lost a node in its last
+        phase.
+        """
+
+    def run(self, seconds: float) -> None:
+        """Try until the step is resumed, can't be, or so many seconds are over."""
+        began = runtime.monotonic()
+        interruption = self._interruption()
+        facts = RestartFacts(resume_wait=seconds)
+        while failed := self._try(facts, interruption):
+            facts = replace(failed, waited=runtime.monotonic() - began)
+            anew = why_start_anew(facts) or self._why_switched_off()
+            if anew:
+                self._give_up(anew, interruption)
+                return
+            runtime.sleep(_BETWEEN_TRIES)
+        _log.info("%s: resumed", self._saved.id)
+        self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
+
+    def _why_switched_off(self) -> StartAnew | None:
+        # Giving up while trees may run would fail the job.
+        with dropping(CwError):
+            if not self._may_have_trees and read_switch(self._documents.store).is_off:
+                return StartAnew(OutcomeCause.CHANGED, WHY_STARTED_ANEW)
+        return None
+
+    def _interruption(self) -> Interruption:
+        """Return how the step has lost its nodes, and whether its newest snapshot was still fresh then."""
+        saved = self._saved
+        stats = JobStats()
+        # The time of a node's death is unknown, but it was before the job's end was recorded.
+        ended_by = saved.ended_at or self._record.started
+        with dropping(CwError):
+            stats = read_stats(cluster_documents(self._settings), saved.id)
+            old_job = self._jobs.cluster.find(saved.id)
+            if old_job:
+                ended_by = min(ended_by, self._jobs.cluster.ended_by(old_job) or math.inf)
+        last_end = replace(saved.last_end, missed_take=stats.had_missed_take(ended_by))
+        own_requeue = OutcomeCause.TIME_LIMIT if self._record.continues else OutcomeCause.REQUESTED
+        occasion = str(self._record.attempt)
+        return Interruption(
+            last_end, _CAUSES.get(saved.end_cause, own_requeue), occasion, stats.newest_at, saved.ended_at
+        )
+
+    def _give_up(self, anew: StartAnew, interruption: Interruption) -> None:
+        """Have the tasks start from the top, or fail if a restored tree may run beside them (P10)."""
+        why = anew.why[:_LONGEST_REASON]
+        _log.info("%s: not resumed: %s", self._saved.id, why)
+        if self._may_have_trees:
+            self._change_outcome("restoring", "failed")
+            interruption.count(self._settings, self._saved.id, JobOutcome.HARMED, anew.cause, why)
+        else:  # on_begin.py counts this
+            self._change_outcome("restoring", "waiting")
+            self._documents.change(
+                self._record, lambda stored: stored.start_anew(self._step, why, anew.cause)
+            )
+
+    def _try(self, facts: RestartFacts, interruption: Interruption) -> RestartFacts | None:
+        """Try once to resume the step. Return None on success, and otherwise what is known now."""
+
+        def ruled_out(cause: OutcomeCause, why: str) -> RestartFacts:
+            return replace(facts, objection=StartAnew(cause, why))
+
+        name = f"{self._record.number}.{self._step}"
+        nodes = node_lists.parse(self._record.nodes)
+        survey = survey_steps(self._cluster, {name: (self._record.uid, nodes)})[name]
+        if any(self._has_yet_to_enter(task) for task in survey.tasks):
+            return replace(facts, obstacle="some of its tasks have not started their container")
+        if survey.reason or any(task["state"] != "waiting" for task in survey.tasks):
+            return ruled_out(OutcomeCause.RESTORE_FAILED, "some of its tasks have not waited for a restore")
+        if not survey.is_complete:
+            if survey.silent:
+                return replace(facts, obstacle=f"the agent of {compress(survey.silent)} does not answer")
+            why = "some of its tasks are missing"
+            return (
+                replace(facts, obstacle=why) if survey.tasks else ruled_out(OutcomeCause.RESTORE_FAILED, why)
+            )
+        if self._saved.layout not in ("", survey.layout):
+            return ruled_out(
+                OutcomeCause.CHANGED, "its tasks are spread over the nodes in another way than before"
+            )
+
+        self._has_begun = False
+        try:
+            objection = self._resume(survey, interruption)
+        except _ToldToStartError:
+            return ruled_out(OutcomeCause.NOT_RESUMED_IN_TIME, "its tasks were told to start")
+        except CwError as error:
+            return self._after_failure(facts, error)
+        return replace(facts, objection=objection) if objection else None
+
+    def _has_yet_to_enter(self, task: WrappedTask) -> bool:
+        number = task["container"]["number"] if "container" in task else 0
+        return number < self._saved.container and task["state"] in ("waiting", "started", STARTING)
+
+    def _after_failure(self, facts: RestartFacts, error: CwError) -> RestartFacts:
+        # A folder that is not mounted yet has no repository, and an administrator may still supply a key.
+        if not self._has_begun:
+            return replace(facts, obstacle=f"its restore can't begin: {error.message.rstrip('.')}")
+        lines = error.evidence if isinstance(error, NotResumedError) else [error.message, *error.evidence]
+        is_temporary = error.retry == Retry.LATER or error.exit_code is ExitCode.UNREACHABLE
+        return replace(
+            facts,
+            failures=facts.failures if is_temporary or has_lost_node(error) else facts.failures + 1,
+            obstacle=f"its restore has failed: {'; '.join(lines[:3]).rstrip('.')}",
+        )
+
+    def _keep_whole_or_kill(self, survey: StepSurvey) -> bool:
+        """Return True if an earlier restore has brought back all trees. Otherwise kill those that it has."""
+        job = self._saved.id
+        with self._jobs.cluster.lock(job), self._cluster.connect(survey.nodes) as clients:
+            nodes = answers_of(ask_all({node: client.describe_call(job) for node, client in clients.items()}))
+            for facts in nodes.values():
+                if facts.restores:
+                    raise JobBeingRestoredError(job=job, operation=facts.restores[0])
+            running = {tree: node for node, facts in nodes.items() for tree in facts.running_trees}
+            if len(running) == len(survey.tasks):
+                return True
+            answers_of(
+                ask_all(
+                    {tree: clients[node].end_call(job, tree, timedelta()) for tree, node in running.items()}
+                )
+            )
+        self._may_have_trees = False
+        return False
+
+    def _resume(self, survey: StepSurvey, interruption: Interruption) -> StartAnew | None:
+        """Restore the newest snapshot that works. Return why none was restored, or None on success."""
+        settings = self._settings
+        job = self._saved.id
+        if self._may_have_trees and self._keep_whole_or_kill(survey):
+            interruption.count(settings, job, JobOutcome.RESUMED, interruption.cause, "")
+            return None
+        source = AllSnapshots(
+            settings,
+            partial(open_repository, settings),
+            of_uid(self._record.uid),
+            partial(_log.info, "%s"),
+            is_other_runs=lambda commit: commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW,
+            asks_caches=bool(settings.cache_size) or interruption.last_end.is_cached,
+        )
+        # A start from the top puts checkpoints back from outside the container, by the same paths.
+        has_own_paths = any(task.get("has_own_paths") for task in survey.tasks)
+        files = FilePolicy.REWIND if has_own_paths else FilePolicy(self._record.files)
+        order = ResumeOrder(job, source, files, interruption=interruption)
+        return resume_job(order, partial(self._restore, survey), settings).objection
+
+    def _restore(self, survey: StepSurvey, request: RestoreRequest, repository: Repository) -> RestoreReport:
+        if not self._change_outcome("waiting", "restoring"):
+            raise _ToldToStartError
+        self._has_begun = True
+        ref = request.snapshot
+        record = self._record
+        placeholders = (Placeholder(task["pid"], task["starttime"], task["tether"]) for task in survey.tasks)
+        targets = [
+            TargetContainer(placeholder, of_uid(record.uid), None, record.labels)
+            for placeholder in placeholders
+        ]
+        # Slurm starts a job again only when each of its old nodes has ended it, or is down.
+        old_job = self._jobs.cluster.find(ref.job)
+        former_nodes = set(old_job.nodes if old_job else ())
+        former_nodes.update(tree.node for tree in repository.read_commit(ref).nodes)
+        request = replace(request, assume_dead=sorted(former_nodes), into=targets)
+        executor = ClusterExecutor(
+            self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})
+        )
+        try:
+            report = restore(request, executor, repository, NoProgress())
+        except RestoreInDoubtError:
+            self._may_have_trees = True
+            raise
+        for line in merge_lines(report.notes):
+            _log.info("%s: %s", ref.job, line)
+        return report
+
+    def _change_outcome(self, old: str, new: Literal["waiting", "restoring", "failed"]) -> bool:
+        """Change the outcome if it is `old`, and return whether it is `new` then."""
+
+        def edit(stored: SlurmJobRecord) -> None:
+            if stored.starts[self._step].outcome == old:
+                stored.starts[self._step].outcome = new
+
+        stored = self._documents.change(self._record, edit)
+        return stored.attempt == self._record.attempt and stored.starts[self._step].outcome == new
+
+
+def main(number: int, step: str, uid: int, seconds: float) -> None:
+    deadline = runtime.monotonic() + seconds
+    requester.act_for({"via": "standby", "uid": uid, "owner": of_uid(uid)})
+    settings = load_settings(os.environ, {})
+    documents = SlurmDocuments(open_store(settings))
+    fleet = documents.fleet()
+    if fleet and fleet.repository:
+        settings = replace(settings, repository=fleet.repository)
+    with documents.store.hold(restore_hold(number, step)):
+        record = documents.find(number, uid)
+        if not record:
+            return
+        start = record.starts.get(step)
+        if start and start.outcome in ("waiting", "restoring"):
+            StepRestorer(settings, documents, record, step).run(deadline - runtime.monotonic())
+
+
+if __name__ == "__main__":
+    forbid_core_dumps()
+    set_up_logging("restorer")
+    raise_descriptor_limit()
+    try:
+        main(number=int(sys.argv[1]), step=sys.argv[2], uid=int(sys.argv[3]), seconds=float(sys.argv[4]))
+    except CwError as failure:  # the agent starts another
+        _log.warning("Slurm job %s: %s", sys.argv[1], failure.message)

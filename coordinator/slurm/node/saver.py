@@ -1,0 +1,237 @@
+"""Saves one step of a Slurm job that is about to lose its nodes, and then sees to the job's requeue.
+
+    python -I -m cw_snapshot.coordinator.slurm.node.saver JOB STEP UID
+
+The agent of the step's rank 0 starts this process, and starts another if it dies. It needs no policy runner.
+The step's tasks follow `saves[STEP]` in the Slurm job's record (docs/internals/lifecycle.md).
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, connections_of_steps, survey_steps
+from cw_snapshot.coordinator.config.settings import Settings, load_settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
+from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps, raise_descriptor_limit
+from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.requester import VIA
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
+from cw_snapshot.coordinator.records.slurm.fleet_rules import rule_for
+from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.saves import (
+    change_save,
+    failure_of,
+    leave_report,
+    report_of,
+    save_hold,
+)
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, SaveResult, save_unchanged_job
+from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
+from cw_snapshot.coordinator.slurm.rules.connected_steps import connected_steps, stop_protecting
+from cw_snapshot.coordinator.slurm.rules.requeueing import JobRequeuer
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+
+_log = logging.getLogger("cw_snapshot.coordinator.slurm.node.saver")
+_SIGNAL_SECONDS = 3.0
+"""How long a saved step stays paused at most, until its tasks have their signal."""
+_SIGNAL_POLL_SECONDS = 0.2
+_AGENTS_RESTART_SECONDS = 2.5
+"""How long a save waits for an agent that does not answer at its start."""
+_REQUEUE_POLL_SECONDS = 1.0
+_LAST_TRY_SECONDS = 60.0
+"""For how long after the notice's deadline a requeue is still tried while Slurm or the store is away."""
+
+
+class StepSaver:
+    """Slurm's side of one step's save: the `SchedulerAdapter` of `save_unchanged_job`."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        documents: SlurmDocuments,
+        record: SlurmJobRecord,
+        step: ProtectedStep,
+        job: SqueueJob,
+    ) -> None:
+        if settings.cluster is None:
+            raise NoClusterError()
+        self._settings = settings
+        self._cluster = Cluster.load(settings.cluster)
+        self._documents = documents
+        self._record = record
+        self._step = step
+        self._job = job
+        self._save = record.saves[step.step]
+        self._log = partial(_log.info, "%s")
+        self._requeuer = JobRequeuer(settings, documents, job, self._log)
+        cluster_job = ClusterJobStore.of(settings).find(step.id)
+        self._nodes = sorted(set(cluster_job.nodes)) if cluster_job else []
+
+    def change_save(self, edit: Callable[[SaveState], SaveState]) -> SaveState:
+        record = change_save(self._documents, self._record, self._step.step, edit, is_reported=True)
+        save = record.saves.get(self._step.step) if record.attempt == self._record.attempt else None
+        # Without it, Slurm has requeued the job meanwhile.
+        return save.state if save else self._save.state.given_up(OutcomeCause.LATE)
+
+    def await_signal(self) -> None:
+        with dropping(CwError):
+            if self._step.step == BATCH:  # its signal comes with the requeue
+                self._requeuer.advance()
+            give_up_at = runtime.monotonic() + _SIGNAL_SECONDS
+            while runtime.monotonic() < give_up_at:
+                if all(task["state"] in ("terminating", "exited") for task in self._survey().tasks):
+                    return
+                runtime.sleep(_SIGNAL_POLL_SECONDS)
+
+    def _survey(self) -> StepSurvey:
+        name = f"{self._record.number}.{self._step.step}"
+        return survey_steps(self._cluster, {name: (self._record.uid, self._nodes)})[name]
+
+    def _whole_survey(self) -> StepSurvey:
+        give_up_at = runtime.monotonic() + _AGENTS_RESTART_SECONDS
+        survey = self._survey()
+        while survey.silent and runtime.monotonic() < give_up_at:
+            runtime.sleep(_SIGNAL_POLL_SECONDS)
+            survey = self._survey()
+        return survey
+
+    def save(self) -> None:
+        """Save the step, unless its save has ended already."""
+        if self._save.awaits_hooks or not self._save.state.at_time(runtime.time()).is_open:
+            return
+        survey = self._whole_survey()
+        if any(task["is_saved"] for task in survey.tasks):  # by an operator, or by a saver that has died
+            self.change_save(partial(SaveState.durable, is_stopped=True))
+            return
+
+        # A silent node's task may have a handler. If its agent came back, the take would kill it unsignalled.
+        if survey.silent:
+            why = f"the agent of {compress(survey.silent)} does not answer"
+            edit = partial(SaveState.given_up, cause=OutcomeCause.TAKE_FAILED, evidence=why)
+            change_save(self._documents, self._record, self._step.step, edit)
+            return
+        if self._job.preempted and self._gives_up_talking_steps():
+            return
+
+        has_handler = bool(self._job.preempted) and any(task.get("has_handler") for task in survey.tasks)
+        notice = replace(self._save.state.notice, has_handler=has_handler)
+        state = self.change_save(lambda stored: stored.with_notice(notice))
+        stats = JobStats()
+        with dropping(CwError):
+            stats = read_stats(cluster_documents(self._settings), self._step.id)
+        begun = runtime.time()
+        work = (begun - (stats.safe_at or self._step.adopted)) * (self._job.gpus or self._step.size)
+        order = SaveOrder(
+            self._step.id,
+            state,
+            stats.save_cost(),
+            work,
+            can_signal=survey.withholds_exits,
+            nodes_stay=self._nodes_stay(),
+        )
+        result = save_unchanged_job(order, self, self._settings, self._log)
+
+        self._log(
+            f"{self._step.id}: {result.state.stage} {result.state.cause} {result.state.evidence}".rstrip()
+        )
+        with dropping(CwError):  # the requeue matters more
+            report = report_of(self._record, self._step, begun, _document_of(result))
+            awaits_upload = bool(result.report and result.report.awaits_upload)
+            leave_report(self._documents, replace(report, awaits_upload=awaits_upload))
+
+    def _nodes_stay(self) -> bool:
+        with dropping(CwError):
+            # Without a cache it makes no difference, and Slurm need not be asked.
+            return bool(self._settings.cache_size) and slurm_preemption.nodes_stay(self._job)
+        return False
+
+    def _gives_up_talking_steps(self) -> bool:
+        """Leave the job to Slurm if its steps talk to each other. The runner may not have seen that yet."""
+        record = self._record
+        if len(record.running) < 2:
+            return False
+        steps = {f"{record.number}.{step.step}": (record.uid, self._job.nodes) for step in record.running}
+        connections = connections_of_steps(self._cluster, steps)
+        evidence = connected_steps({name.partition(".")[2]: held for name, held in connections.items()})
+        if evidence:
+            self.change_save(lambda state: state.given_up(OutcomeCause.UNPROTECTED, f"its {evidence} talk"))
+            stop_protecting(self._documents, ClusterJobStore.of(self._settings), record, evidence)
+        return bool(evidence)
+
+    def requeue(self) -> None:
+        """Return once the job is requeued, or is left to Slurm."""
+        while runtime.time() < self._save.state.notice.deadline + _LAST_TRY_SECONDS:
+            with dropping(CwError):
+                is_done = self._requeuer.advance()
+                if is_done:
+                    return
+            # With a short grace time, the last chance for a requeue is shorter than a poll.
+            until_last_chance = self._save.state.notice.requeues_by - runtime.time()
+            is_near = 0 < until_last_chance < _REQUEUE_POLL_SECONDS
+            runtime.sleep(until_last_chance if is_near else _REQUEUE_POLL_SECONDS)
+
+
+def _document_of(result: SaveResult) -> dict[str, Any]:
+    """Return what `take --json` would have printed."""
+    if result.report:
+        return result.report.to_json()
+    state = result.state
+    if result.error and state.cause in (OutcomeCause.TAKE_FAILED, ""):
+        return {"code": result.error.code, "message": result.error.message, "evidence": result.error.evidence}
+    return failure_of(state)
+
+
+def main(number: int, step: str, uid: int) -> None:
+    settings = load_settings(os.environ, {})
+    documents = SlurmDocuments(open_store(settings))
+    with documents.store.hold(save_hold(number, step)):
+        fleet = documents.fleet()
+        record = documents.find(number, uid)
+        job = slurm_queue.single_job(number)
+        if not (fleet and record and job) or job.attempt != record.attempt:
+            return
+        rule = rule_for(fleet.rules, job.partition, job.account, job.user)
+        protected_step = record.running_step(step)
+        if not (rule and rule.save and protected_step) or step not in record.saves:
+            return
+
+        options = rule.save
+        settings = replace(
+            settings,
+            repository=fleet.repository or settings.repository,
+            max_pause=timedelta(seconds=options.max_pause) if options.max_pause else settings.max_pause,
+            carry_size=settings.carry_size if options.carry_size is None else options.carry_size,
+        )
+        saver = StepSaver(settings, documents, record, protected_step, job)
+        saver.save()
+        saver.requeue()
+
+
+if __name__ == "__main__":
+    forbid_core_dumps()
+    set_up_logging("saver")
+    raise_descriptor_limit()
+    os.environ[VIA] = "policy"
+    try:
+        main(number=int(sys.argv[1]), step=sys.argv[2], uid=int(sys.argv[3]))
+    except CwError as failure:  # the agent starts another
+        _log.warning("Slurm job %s: %s", sys.argv[1], failure.message)

@@ -1,0 +1,89 @@
+"""Stores the rules by which our Slurm plugin wraps this node's tasks in cw-task, and answers those cw-tasks.
+
+The questions are (docs/internals/slurm.md):
+
+- `begin SECONDS`: the task has waited so long after a requeue. Is it to start, or is it being restored?
+- `term`, whose number is not used: is it to `hold` back a SIGTERM for a save, or `pass` it on?
+- `ended STATUS`, `terminated STATUS`: it has exited by itself, or after a SIGTERM.
+- `exit STATUS`: is it to `hold` that exit back until the job is requeued, or `pass` it on to Slurm?
+- `status 0`, from `cluster status` of an ordinary user: which of that user's jobs are protected?
+
+Each question has its own connection, and a task asks again until it gets a final answer. So an agent may be
+restarted at any time. Threads answer, since a process would delay `scancel` by its start.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from functools import partial
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
+from cw_snapshot.coordinator.protocol.messages.slurm import SlurmRulesQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
+from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE, SOCKET
+from cw_snapshot.coordinator.slurm.node import on_begin, on_ended, on_exit, on_status, on_term
+from cw_snapshot.coordinator.slurm.node.caller import CallingTask
+from cw_snapshot.coordinator.slurm.node.step_reporter import report_steps
+from cw_snapshot.coordinator.slurm.node.unsignalled import watch_scripts
+
+_QUESTION = re.compile(r"(begin|term|ended|terminated|exit|status) ([0-9]{1,9})")
+_MOST_OF_USER = 256
+_QUESTION_BYTES = 64
+_ANSWER_BYTES = 2048
+_starting = runtime.new_lock()
+_servers: list[QuestionServer] = []
+
+
+def store_rules(node: str, settings: Settings, question: SlurmRulesQuestion) -> NoAnswer:
+    """Take the rules that the leading policy runner sends. They outlast the agent, and a reboot."""
+    serve_tasks(node, settings)
+    path = settings.state_dir / RULES_FILE
+    with _starting:
+        if not path.exists() or path.read_text() != question["text"]:
+            temporary = path.with_suffix(".new")
+            temporary.write_text(question["text"])
+            temporary.replace(path)
+    return {}
+
+
+def serve_tasks(node: str, settings: Settings) -> None:
+    """Answer tasks, and report their steps, until this process ends. May be repeated.
+
+    :raises SocketError: the socket can't be made.
+    """
+    with _starting:
+        if not _servers:
+            listener = local_socket.listen(SOCKET)
+            _servers.append(
+                QuestionServer(
+                    "a Slurm task", partial(_answer, settings), local_socket.credentials, _MOST_OF_USER
+                )
+            )
+            _servers[0].start(listener)
+            runtime.start_thread(watch_scripts, settings, name="batch scripts")
+            runtime.start_thread(report_steps, node, settings, name="steps")
+
+
+def _answer(settings: Settings, connection: socket.socket) -> None:
+    question = _QUESTION.fullmatch(connection.recv(_QUESTION_BYTES).decode(errors="replace"))
+    if question is None:
+        return
+    connection.send(b"received")
+    if question[1] == "status":  # any user's command may ask this
+        on_status.answer(connection, settings)
+        return
+    caller = CallingTask.of(connection, settings)
+    kind = question[1]
+    number = int(question[2])
+    if kind == "begin":
+        connection.send(on_begin.answer(caller, number).encode(errors="replace")[:_ANSWER_BYTES])
+    elif kind == "term":
+        connection.send(on_term.answer(caller).encode())
+    elif kind == "exit":
+        connection.send(b"hold" if on_exit.must_withhold(caller, number) else b"pass")
+    else:
+        on_ended.record_end(caller, number, by_itself=kind == "ended")

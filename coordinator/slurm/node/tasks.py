@@ -1,0 +1,246 @@
+"""Finds the tasks of Slurm's steps on this node (`find`), and records them as trees (`adopt`).
+
+Each step has a daemon on the node, slurmstepd, whose children are its tasks. A task that our Slurm plugin has
+wrapped is a chain: cw-task, then cw-reaper, then the user's command, which is the tree's root. The pid in a
+`WrappedTask` is cw-reaper's. A step's `reason` says why it can't be snapshotted (docs/internals/slurm.md).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from concurrent.futures import Future
+from functools import partial
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
+from cw_snapshot.coordinator.protocol.messages.slurm import (
+    AdoptTasksQuestion,
+    SlurmTasksAnswer,
+    SlurmTasksQuestion,
+    StepOnNode,
+    WrappedTask,
+)
+from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.commands import digest_of_variables
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import container_log, process_key
+from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.slurm.node import containers, obstacles
+from cw_snapshot.coordinator.slurm.node.dated_names import digest_of_dates
+from cw_snapshot.coordinator.slurm.node.handlers import has_handler, sessions_of, trees_of_task
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.kernel import orphans, procfs
+from cw_snapshot.snapshot.process.launch import LaunchedTree
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, REAPER, SlurmStepId, served_by, uid_of
+
+_LONGEST_EVIDENCE = 300
+_STEP_SECONDS = 3
+_inspections_lock = runtime.new_lock()
+_inspections: dict[int, Future[StepOnNode | None]] = {}
+"""The background threads that describe steps, by the pid of the step's daemon."""
+
+
+def find(_node: str, settings: Settings, question: SlurmTasksQuestion) -> SlurmTasksAnswer:
+    """Describe the steps that are asked for. One that hangs on its user's files holds up no other."""
+    inspections = {}
+    with _inspections_lock:
+        for pid in [pid for pid, inspection in _inspections.items() if inspection.done()]:
+            del _inspections[pid]
+        for pid, step, uid in asked_daemons(question):
+            if pid not in _inspections:
+                _inspections[pid] = runtime.in_background(partial(_unless_ending, settings, pid, uid, step))
+            inspections[str(step)] = _inspections[pid]
+
+    runtime.completed_within(inspections.values(), _STEP_SECONDS)
+    # With the reason `no-agent`, the asker counts this node as silent for that step.
+    timed_out = StepOnNode(tasks=[], reason="no-agent", evidence="")
+    steps = {
+        name: inspection.result() if inspection.done() else timed_out
+        for name, inspection in inspections.items()
+    }
+    return {"steps": {name: step for name, step in steps.items() if step}}
+
+
+def asked_daemons(question: SlurmTasksQuestion) -> list[tuple[int, SlurmStepId, int]]:
+    """Return the pid of the slurmstepd, the step and its owner's uid, for each asked step on this node."""
+    uids = question["steps"]
+    return [(pid, step, uids[str(step)]) for pid, step in _local_daemons() if str(step) in uids]
+
+
+def _local_daemons() -> Iterator[tuple[int, SlurmStepId]]:
+    for pid in map(int, filter(str.isdecimal, os.listdir(procfs.PROC))):
+        step = served_by(pid)
+        with dropping(OSError, procfs.ProcessGoneError):  # it is ending
+            # Virtual nodes see each other's processes.
+            if step and procfs.namespace(pid, "net") == procfs.namespace(os.getpid(), "net"):
+                yield pid, step
+
+
+def steps_by_daemon() -> dict[int, SlurmStepId]:
+    return dict(_local_daemons())
+
+
+def _unless_ending(settings: Settings, daemon: int, uid: int, step: SlurmStepId) -> StepOnNode | None:
+    with dropping(OSError, procfs.ProcessGoneError):
+        return _describe(daemon, uid, settings, is_batch=step.step == BATCH)
+    return None
+
+
+def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> StepOnNode:
+    tasks = []
+    reason = None
+    for child in orphans.living(procfs.children(daemon)):
+        is_starting = procfs.read_stat(child).comm.startswith("slurmstepd")
+        if is_starting or uid_of(child) != uid:
+            continue
+        # In a wrapped task, the child is cw-task, whose child is cw-reaper.
+        grandchildren = containers.reapers_of(child)
+        task = wrapped_task(grandchildren[0]) if grandchildren else None
+        if task is None:
+            reason = reason or obstacles.of_unwrapped(child)
+            continue
+        task["has_handler"] = has_handler(settings, task["rank"], task["pid"], task["starttime"])
+        if is_batch:
+            task["sessions"] = sessions_of(settings, task["rank"], task["pid"], task["starttime"])
+        task = _with_container(task)
+        if task["state"] == "waiting" and containers.has_own_paths(task["pid"]):
+            task["has_own_paths"] = True
+        if task["rank"] == 0:
+            for view in trees_of_task(settings, 0, task["pid"], task["starttime"]):
+                task["job"] = view.record.id
+        tasks.append(task)
+        # Check only the first task: those of a node are alike, and each check costs time.
+        is_running = task["state"] == "started" and not task["is_saved"]
+        if len(tasks) == 1 and is_running:
+            reason = reason or _obstacle_of(task, is_batch=is_batch)
+    evidence = reason.evidence[:_LONGEST_EVIDENCE] if reason else ""
+    return {"tasks": tasks, "reason": reason.code if reason else "", "evidence": evidence}
+
+
+def _obstacle_of(task: WrappedTask, *, is_batch: bool) -> UnprotectedReason | None:
+    if "container" not in task:
+        return obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=is_batch)
+    outside = obstacles.around_container(task["container"]["outer"], task["pid"], is_batch=is_batch)
+    return outside or obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=False)
+
+
+def _with_container(outer: WrappedTask) -> WrappedTask:
+    """Return the task with the inner wrapper in its place, if its command has started Apptainer."""
+    reaper = containers.inner_reaper(outer["pid"])
+    facts = local_tasks.read(reaper) if reaper else None
+    inner = wrapped_task(reaper) if facts else None
+    if not (facts and inner):
+        is_starting = outer["state"] == "started" and containers.is_starting(outer["pid"])
+        return {**outer, "state": containers.STARTING} if is_starting else outer
+    return {
+        **outer,
+        "pid": inner["pid"],
+        "starttime": inner["starttime"],
+        # Only the outer one gets Slurm's signals, and a script may not pass them on.
+        "state": inner["state"] if outer["state"] == "started" else outer["state"],
+        "is_saved": inner["is_saved"],
+        "tether": inner["tether"],
+        "gpu": inner["gpu"],
+        "container": {
+            "number": facts.container,
+            "outer": outer["pid"],
+            "command": inner["command"],
+            "folder": inner["folder"],
+        },
+    }
+
+
+def later_container(daemon: int) -> int:
+    """Return the inner cw-reaper of a step's rank 0, if that has started a container since its adoption."""
+    for child in procfs.children(daemon):
+        for outer in containers.reapers_of(child):
+            facts = local_tasks.read(outer)
+            if facts and facts.is_marked and facts.rank == 0:
+                inner = containers.inner_reaper(outer)
+                return inner if inner and is_unadopted(inner) else 0
+    return 0
+
+
+def is_unadopted(reaper: int) -> bool:
+    facts = local_tasks.read(reaper)
+    return facts is not None and facts.state == "started" and not facts.is_marked
+
+
+def wrapped_task(pid: int) -> WrappedTask | None:
+    """Describe the task of a cw-reaper; None for any other process."""
+    process = procfs.read_stat(pid)
+    facts = local_tasks.read(pid) if process.comm == REAPER else None
+    if facts is None:
+        return None
+    return {
+        "pid": pid,
+        "starttime": process.starttime,
+        "rank": facts.rank,
+        "size": facts.size,
+        "state": facts.state,
+        "is_saved": facts.is_saved,
+        "tether": facts.tether,
+        "gpu": facts.gpu,
+        "choice": facts.choice,
+        "command": [] if facts.rank else facts.command,
+        "folder": os.fsencode(working_folder(pid)).decode(errors="replace"),
+        "variables": "" if facts.rank else digest_of_variables(environment_of(pid)),
+        "dates": "" if facts.rank else digest_of_dates(environment_of(pid)),
+        "withholds_exit": facts.withholds_exit,
+    }
+
+
+def _root_of(task: WrappedTask) -> int:
+    children = orphans.children_by_age(task["pid"])
+    if not (children and procfs.is_running(task["pid"], task["starttime"])):
+        raise procfs.ProcessGoneError(pid=task["pid"])
+    return children[0]
+
+
+def adopt(_node: str, settings: Settings, question: AdoptTasksQuestion) -> NoAnswer:
+    """Record running tasks as the trees of a job.
+
+    :raises ProcessGoneError: a task has ended.
+    """
+    with audit.action(settings, "run", job=question["job"], owner=question["owner"], who={"via": "policy"}):
+        for task in question["tasks"]:
+            _record(task, question, settings)
+            local_tasks.leave_mark(task["pid"], local_tasks.ADOPTED)
+            if "container" in task:  # after the inner one, for `later_container`
+                local_tasks.leave_mark(task["container"]["outer"], local_tasks.ADOPTED)
+    return {}
+
+
+def _record(task: WrappedTask, question: AdoptTasksQuestion, settings: Settings) -> None:
+    job = question["job"]
+    store = tree_store(settings.state_dir, task["rank"])
+    key = process_key(task["pid"], task["starttime"])
+    if store.knows(job) and store.find(job).record.standby == key:
+        return
+    root = _root_of(task)
+    if "container" in task:  # Apptainer may have made a pid namespace
+        root = procfs.ns_pid(root)
+    with job_lock(store.lock_path(job), job):
+        _, folder = store.next_incarnation(job)
+        record = new_record(
+            job,
+            0,
+            LaunchedTree(task["pid"], task["starttime"], root),
+            root=root,
+            command=(task.get("container") or task)["command"],
+            folder=(task.get("container") or task)["folder"],
+            log=container_log(folder),
+            status=folder / "status.json",
+            labels=question["labels"],
+            owner=question["owner"],
+            standby=key,
+        )
+        store.save(record)
+    start_watcher(store, record, settings, {}, gpu=task["gpu"])

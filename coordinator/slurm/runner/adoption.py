@@ -1,0 +1,354 @@
+"""Adopts the steps of unchanged Slurm jobs: records each new step as a job of ours, which policies then take.
+
+Our Slurm plugin starts each task of a step behind the wrapper cw-task. The batch script itself counts as the
+step `BATCH`, which is adopted only while the script runs no other steps.
+
+An unchanged job knows nothing of cw-snapshot. A step is one `srun`, and an attempt is one run of the Slurm
+job between requeues. After each poll of Slurm's queue, `StepAdopter.look`:
+
+1. Chooses the steps that are not adopted, finished or refused for good (`_steps_to_ask`).
+2. Asks the agents of their nodes for their tasks. The answers about one step are its survey.
+3. Adopts each step whose tasks all run, or records a code of `fleet/reasons.py` against it (`_review`).
+
+`SlurmJobRecord` describes Slurm's job with all its steps, and `ClusterJob` our job for one step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from itertools import count
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
+from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME, StepSurvey, survey_steps
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.redaction import without_secrets
+from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
+from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
+from cw_snapshot.coordinator.policy.fleet import reasons
+from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
+from cw_snapshot.coordinator.protocol.lifecycle.protection import fault_among
+from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_ADOPT, AdoptTasksQuestion
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import now_text
+from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
+from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule
+from cw_snapshot.coordinator.records.slurm.job_record import (
+    ProtectedStep,
+    SlurmJobRecord,
+    id_prefix,
+    step_digests,
+)
+from cw_snapshot.coordinator.records.slurm.starts_anew import count_starts_anew
+from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
+from cw_snapshot.coordinator.slurm.rules.attempts import AttemptTracker
+from cw_snapshot.coordinator.slurm.runner import containers
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+
+_ASK_AGAIN_SECONDS = 20
+_TRANSIENT_REASONS = (
+    "piped-output",
+    "no-agent",
+    reasons.BETWEEN_STEPS,
+    "tasks-ended",
+    "too-many",
+    "own-wrapper",
+    "container",
+    "container-fuse",
+    "container-writable",
+    "observed",
+    CANNOT_READ,
+    CANNOT_RESTORE,
+)
+"""The reasons against protecting a step that may go away, so that its nodes are asked again."""
+_JOBS_AT_ONCE = 16
+_SCRIPT_START_SECONDS = 3
+"""Most scripts reach their first srun within this time, and would be adopted only to be given up."""
+
+
+@dataclass(slots=True)
+class SelectedJob:
+    """A running job that a policy with `unchanged_jobs` selects."""
+
+    job: SqueueJob
+    rule: FleetRule
+    record: SlurmJobRecord
+    steps: Sequence[str]
+    """The numbers of the running steps that srun has started, oldest first."""
+    stopped_steps: set[str] = field(default_factory=set)
+    """The steps that a take has stopped. Their tasks wait for a requeue."""
+
+
+class StepAdopter:
+    def __init__(
+        self,
+        documents: SlurmDocuments,
+        jobs: ClusterJobStore,
+        tracker: AttemptTracker,
+        log: Callable[[str], None],
+    ) -> None:
+        self._documents = documents
+        self._jobs = jobs
+        self._tracker = tracker
+        self._log = log
+        self._asked_at: dict[str, float] = {}
+        """When the nodes of each JOB.STEP were last asked, if that was not long ago."""
+        self.node_faults: Mapping[str, UnprotectedReason] = {}
+        """The nodes that have failed their self-check. A step there runs as it would without us."""
+
+    def look(self, selected_jobs: Sequence[SelectedJob], cluster: Cluster, cluster_name: str) -> None:
+        """Ask the nodes of the steps that are new, and update each job's `record`."""
+        now = runtime.monotonic()
+        self._asked_at = {
+            name: asked_at for name, asked_at in self._asked_at.items() if now - asked_at < _ASK_AGAIN_SECONDS
+        }
+        active = self._jobs.listed()
+        steps_to_ask = [(selected, list(self._steps_to_ask(selected, active))) for selected in selected_jobs]
+        jobs_to_review = [(selected, steps) for selected, steps in steps_to_ask if steps]
+
+        questions: dict[str, tuple[int, Sequence[str]]] = {}
+        for selected, steps in jobs_to_review:
+            job = selected.job
+            # All the job's nodes are asked, since some may not have reported the step yet, or have no agent.
+            questions |= {f"{job.number}.{step}": (job.uid, job.nodes) for step in (*steps, BATCH)}
+            if selected.steps:  # only the script's node sees where a step's output goes
+                questions[f"{job.number}.{BATCH}"] = (job.uid, [job.batch_host])
+        surveys = survey_steps(cluster, questions)
+        self._asked_at |= dict.fromkeys(surveys, now)
+        prefix = id_prefix(cluster_name)
+
+        def review_job(selected: SelectedJob, steps: Sequence[str]) -> None:
+            script_reason = surveys[f"{selected.job.number}.{BATCH}"].reason
+            for step in steps:
+                name = f"{selected.job.number}.{step}"
+                if script_reason and script_reason.code == "piped-output":
+                    surveys[name].reason = surveys[name].reason or script_reason
+                with isolate_job_errors(f"{name} of Slurm", self._log):
+                    # A step that somebody has started from outside, to look at the job, is not the script's.
+                    if step != BATCH and (surveys[name].tasks or script_reason):
+                        self._abandon_script(selected)
+                    self._review(selected, step, surveys[name], cluster, prefix + name)
+
+        with runtime.thread_pool(_JOBS_AT_ONCE) as pool:
+            for selected, steps in jobs_to_review:
+                pool.submit(review_job, selected, steps)
+
+    def _steps_to_ask(self, selected: SelectedJob, active: set[str]) -> Iterator[str]:
+        """Yield the steps whose nodes must be asked.
+
+        :param active: the ids of our jobs that the cluster's store lists as active.
+        """
+        record = selected.record
+        job_id_by_step = {step.step: step.id for step in record.running}
+        finished = {
+            step.step
+            for step in record.steps
+            # The tasks of a container's step may start another.
+            if (step.attempt, step.state) == (record.attempt, "finished") and not step.container
+        }
+        # One more than the limit, so that the excess gets reported.
+        steps = list(selected.steps)[: reasons.MOST_STEPS_AT_ONCE + 1]
+        has_adopted_srun_step = any(step != BATCH for step in job_id_by_step)
+        is_starting = 0 <= runtime.time() - selected.job.started < _SCRIPT_START_SECONDS
+        if not has_adopted_srun_step and (selected.job.preempted or not is_starting):
+            steps.append(BATCH)
+        for step in steps:
+            if step in finished or job_id_by_step.get(step) in active:
+                continue
+            reason = record.reasons.get(step)
+            # This is the last chance to adopt a step: the job is preempted, and its final take has not begun.
+            is_urgent = selected.job.preempted and not record.save
+            is_due = is_urgent or f"{record.number}.{step}" not in self._asked_at
+            may_be_protectable = not reason or (reason.code in _TRANSIENT_REASONS and is_due)
+            if may_be_protectable:
+                yield step
+
+    def _review(
+        self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, name: str
+    ) -> None:
+        """Act on what a step's nodes have answered: adopt the step, or record why it is not protected."""
+        # The step is adopted already. It only remains to see whether a take has stopped it.
+        if any(running_step.step == step for running_step in selected.record.running):
+            if any(task["is_saved"] for task in survey.tasks):
+                selected.stopped_steps.add(step)
+            return
+        # The restorer records a step that it resumes. But the cluster's store may have lost that.
+        known_id = survey.tasks[0].get("job", "") if survey.tasks else ""
+        states = ("started", "restored") if known_id else ("started",)
+        if any(task["state"] not in states for task in survey.tasks):
+            return
+        faults = {node: self.node_faults[node] for node in survey.nodes if node in self.node_faults}
+        reason = _why_unprotected(selected, step, survey) or fault_among(faults)
+        reason = reason or containers.why_unprotected(survey)
+        if not reason and containers.is_before_saved(selected.record, step, survey, selected.job.nodes):
+            return
+        if reason:
+            selected.record = self._documents.change_if_needed(
+                selected.record, lambda stored: stored.reasons.update({step: reason})
+            )
+        elif survey.is_complete:
+            self._adopt(selected, step, survey, cluster, known_id or self._unused_id(selected.record, name))
+
+    def _abandon_script(self, selected: SelectedJob) -> None:
+        """Stop protecting the batch script. One that starts steps must run from its top after a requeue."""
+        for script in (step for step in selected.record.unfinished if step.step == BATCH):
+            reason = UnprotectedReason(reasons.BETWEEN_STEPS)
+            selected.record = give_up_step(self._documents, self._jobs, selected.record, script, reason)
+
+    def _unused_id(self, record: SlurmJobRecord, name: str) -> str:
+        """Return the job id for a new step: `name`, or `name-N`.
+
+        Each start from the top gets a new id, so that it neither resumes nor replaces the earlier snapshots.
+        """
+        used = {step.id for step in record.steps}
+        for number in count(record.attempt):
+            job_id = f"{name}-{number}" if number else name
+            # Slurm uses numbers again. Our record of a job that has ended may go before its snapshots do.
+            if job_id in used or job_id in self._tracker.ended_ids:
+                continue
+            existing = self._jobs.find(job_id)
+            if existing is None or _is_half_adopted(existing, record):
+                break
+        return job_id
+
+    def _first_start(self, record: SlurmJobRecord, job_id: str) -> float:
+        """Return a time before the first snapshot of a step that is adopted again, so that those count."""
+        job = self._jobs.find(job_id)
+        times = [record.started, *(step.adopted for step in record.steps if step.id == job_id)]
+        if job and job.first_started:
+            times.append(datetime.fromisoformat(job.first_started).timestamp())
+        return min(times)
+
+    def _adopt(
+        self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, job_id: str
+    ) -> None:
+        """Have the agents adopt the step's tasks as trees. Then record our job, and last the step."""
+        first_task = survey.tasks[0]
+        owner = of_uid(selected.job.uid)
+        gpu = selected.rule.gpu and first_task["gpu"]
+        labels = selected.job.labels | {UNCHANGED_LABEL: "yes"}
+        labels = as_fleet_job(labels) if gpu else labels
+        questions = {
+            node: AdoptTasksQuestion(job=job_id, tasks=[], owner=owner, labels=labels)
+            for node in survey.nodes
+        }
+        for node, task in survey.placed:
+            questions[node]["tasks"].append(task)
+        with cluster.connect(list(questions)) as clients:
+            requests = {node: (clients[node], questions[node]) for node in clients}
+            answers_of(ask_each(SLURM_ADOPT, requests, 2 * ANSWER_TIME))  # raises if a node has failed
+
+        digests = step_digests(step, first_task["folder"], first_task["command"], selected.job.nodes)
+        protected_step = ProtectedStep(
+            id=job_id,
+            step=step,
+            attempt=selected.job.attempt,
+            size=first_task["size"],
+            digests=digests,
+            adopted=self._first_start(selected.record, job_id) if "job" in first_task else runtime.time(),
+            folder=first_task["folder"],
+            layout=survey.layout if gpu else "",
+            variables=first_task["variables"],
+            dates=first_task.get("dates", ""),
+        )
+        containers.note_container(protected_step, first_task, selected.job.nodes)
+        record = ClusterJob(
+            id=job_id,
+            incarnation=0,
+            nodes=survey.nodes,
+            command=without_secrets((first_task.get("container") or first_task)["command"]),
+            started=now_text(),
+            labels=labels,
+            owner=owner,
+            kind="containers",
+            should_run=True,
+            folder=protected_step.folder,
+        )
+        if first_task["state"] == "started":  # `cluster import` rebuilds the record of a restored job
+            with self._jobs.lock(job_id):
+                self._jobs.save(record)
+
+        def add(stored: SlurmJobRecord) -> None:
+            if stored.running_step(step) is None:  # it may have been restored since the record was read
+                stored.add_step(protected_step)
+            stored.continues = first_task["choice"] == "continue"
+
+        selected.record = self._documents.change(selected.record, add)
+        count_starts_anew(self._documents.store, selected.record)
+
+
+def give_up_step(
+    documents: SlurmDocuments,
+    jobs: ClusterJobStore,
+    record: SlurmJobRecord,
+    step: ProtectedStep,
+    reason: UnprotectedReason,
+) -> SlurmJobRecord:
+    """Stop protecting an adopted step, so that it starts from the top after a requeue. Return the record."""
+
+    def edit(stored: SlurmJobRecord) -> None:
+        save = stored.saves.get(step.step)
+        if save and save.state.is_saved:  # its tasks wait for our requeue
+            return
+        stored.end_step(step.id, "abandoned")
+        stored.reasons[step.step] = reason
+
+    record = documents.change(record, edit)
+    job = jobs.find(step.id)
+    if job and not job.stopped and all(other.id != step.id for other in record.unfinished):
+        jobs.mark_stopped(job)
+    return record
+
+
+def _is_half_adopted(job: ClusterJob, record: SlurmJobRecord) -> bool:
+    """Return whether a job of ours that no step names was left by a runner that has died in `_adopt`."""
+    is_of_this_attempt = datetime.fromisoformat(job.started).timestamp() >= record.started
+    return bool(job.should_run) and job.owner == of_uid(record.uid) and is_of_this_attempt
+
+
+def _why_script_waits(selected: SelectedJob) -> UnprotectedReason | None:
+    """Return why a batch script that runs no step now is not protected itself."""
+    record = selected.record
+    if len(selected.job.nodes) > 1:
+        return UnprotectedReason(reasons.BETWEEN_STEPS, "a job of several nodes is saved only by its steps")
+    has_other_steps = any(unfinished.step != BATCH for unfinished in record.unfinished)
+    if has_other_steps or record.has_left_resumed_script:
+        return UnprotectedReason(reasons.BETWEEN_STEPS)
+    return None
+
+
+def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedReason | None:
+    record = selected.record
+    if "+" in step:  # Slurm's notation for a component
+        return UnprotectedReason("heterogeneous")
+    script_reason = record.reasons.get(BATCH)
+    if script_reason and script_reason.code == reasons.STEPS_TALK:
+        return script_reason
+    # A silent node may not be among the step's. Without any step, it may have the only one.
+    if survey.silent and (step == BATCH or not survey.is_complete):
+        return UnprotectedReason("no-agent", compress(survey.silent))
+
+    reason = survey.reason
+    # The code may come from a user's variable, and becomes a metric's label. So only known codes pass.
+    if reason is not None and reason.code not in reasons.SLURM_TEXTS:
+        reason = UnprotectedReason("no-plugin")
+    could_be_protected = reason is None or reason.code == "no-plugin"
+    if selected.rule.mode == "observe" and could_be_protected:
+        return UnprotectedReason("observed")
+    if reason:
+        return reason
+
+    script_obstacle = _why_script_waits(selected) if step == BATCH else None
+    if script_obstacle:
+        return script_obstacle
+    has_too_many_steps = (
+        len(record.steps) >= reasons.MOST_STEPS or len(record.running) >= reasons.MOST_STEPS_AT_ONCE
+    )
+    if has_too_many_steps or len(survey.tasks) > reasons.MOST_TASKS:
+        return UnprotectedReason("too-many")
+    return UnprotectedReason("tasks-ended") if survey.tasks and not survey.is_complete else None

@@ -1,0 +1,138 @@
+"""Looks again at adopted steps, for what may appear only after a step's start.
+
+- A handler for SIGTERM, which doubles the grace time that the step's save needs.
+- A connection to Slurm's MPI server, which a requeue replaces. Such a step is left to run as without us.
+- A TCP connection to another step, or to the batch script (`rules/connected_steps.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, connections_of_steps, survey_steps
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.policy.fleet.reasons import MPI
+from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.slurm.rules.connected_steps import connected_steps, stop_protecting
+from cw_snapshot.coordinator.slurm.runner.adoption import SelectedJob, give_up_step
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+
+_LONGEST_WAIT = 300.0
+"""The wait between two reviews of a job doubles up to this many seconds. A new step resets it."""
+_JOBS_IN_A_ROUND = 500
+
+_Questions = dict[str, tuple[int, Sequence[str]]]
+
+
+@dataclass(slots=True)
+class _Review:
+    steps: frozenset[tuple[str, int]]
+    """The id and the attempt of each running step."""
+    changed_at: float
+    due_at: float = 0
+    of_script: Set[str] = field(default_factory=set)
+    """The batch script's connections at the last review."""
+
+
+class StepReviewer:
+    def __init__(self, documents: SlurmDocuments, jobs: ClusterJobStore, log: Callable[[str], None]) -> None:
+        self._documents = documents
+        self._jobs = jobs
+        self._log = log
+        self._reviews: dict[int, _Review] = {}
+
+    def review(self, selected_jobs: Sequence[SelectedJob], cluster: Cluster) -> None:
+        """Ask the nodes of the jobs that are due, each once for all its jobs."""
+        due = self._due(selected_jobs)
+        if not due:
+            return
+        surveys = survey_steps(cluster, _questions(due))
+        for selected in due:
+            # A node that is silent may have the only task with a handler.
+            handlers = {
+                step.id: any(task.get("has_handler") for task in survey.tasks)
+                for step in selected.record.running
+                for survey in [surveys.get(f"{selected.job.number}.{step.step}")]
+                if survey and survey.is_complete
+            }
+            with isolate_job_errors(f"{selected.job.name} of Slurm", self._log):
+                self._documents.change_if_needed(selected.record, partial(_note_handlers, handlers=handlers))
+                self._give_up_mpi(selected, surveys)
+        self._find_talk([selected for selected in due if not selected.record.running_step(BATCH)], cluster)
+
+    def _give_up_mpi(self, selected: SelectedJob, surveys: Mapping[str, StepSurvey]) -> None:
+        """Give up the steps that have begun to use MPI. A program may need minutes to reach MPI_Init."""
+        for step in selected.record.running:
+            reason = surveys[f"{selected.job.number}.{step.step}"].reason
+            if reason and reason.code == MPI:
+                self._log(f"{step.id}: no longer protected, since it uses MPI")
+                give_up_step(self._documents, self._jobs, selected.record, step, reason)
+
+    def _due(self, selected_jobs: Sequence[SelectedJob]) -> list[SelectedJob]:
+        now = runtime.monotonic()
+        reviews = {}
+        due: list[SelectedJob] = []
+        for selected in selected_jobs:
+            steps = frozenset((step.id, step.attempt) for step in selected.record.running)
+            # A job that is about to lose its nodes is its saver's.
+            if not steps or selected.job.preempted or selected.record.save:
+                continue
+            review = self._reviews.get(selected.job.number)
+            if review is None or review.steps != steps:
+                review = _Review(steps, now)
+            reviews[selected.job.number] = review
+            if now >= review.due_at and len(due) < _JOBS_IN_A_ROUND:
+                review.due_at = now + min(now - review.changed_at, _LONGEST_WAIT)
+                due.append(selected)
+        self._reviews = reviews
+        return due
+
+    def _find_talk(self, due: Sequence[SelectedJob], cluster: Cluster) -> None:
+        """The scripts are asked first: a large step has many connections, and most jobs have one step."""
+        scripts: _Questions = {
+            f"{selected.job.number}.{BATCH}": (selected.job.uid, [selected.job.batch_host])
+            for selected in due
+        }
+        of_scripts = connections_of_steps(cluster, scripts)
+        suspects = []
+        for selected in due:
+            review = self._reviews[selected.job.number]
+            of_script = of_scripts[f"{selected.job.number}.{BATCH}"]
+            # A script's single request, as for a server's health, must not cost the job its protection.
+            lasting = of_script & review.of_script
+            review.of_script = of_script
+            if lasting or len(review.steps) > 1:
+                suspects.append((selected, lasting))
+
+        of_steps = connections_of_steps(cluster, _questions([selected for selected, _ in suspects]))
+        for selected, lasting in suspects:
+            job = selected.job
+            connections = {
+                step.step: of_steps.get(f"{job.number}.{step.step}", set())
+                for step in selected.record.running
+            }
+            evidence = connected_steps({**connections, BATCH: lasting})
+            if evidence:
+                self._log(f"Slurm job {job.name}: no longer protected, since its {evidence} are connected")
+                with isolate_job_errors(f"{job.name} of Slurm", self._log):
+                    stop_protecting(self._documents, self._jobs, selected.record, evidence)
+
+
+def _questions(selected_jobs: Sequence[SelectedJob]) -> _Questions:
+    questions: _Questions = {}
+    for selected in selected_jobs:
+        job = selected.job
+        for step in selected.record.running:
+            questions[f"{job.number}.{step.step}"] = (job.uid, job.nodes)
+    return questions
+
+
+def _note_handlers(stored: SlurmJobRecord, handlers: Mapping[str, bool]) -> None:
+    for step in stored.running:
+        step.has_handler = handlers.get(step.id, step.has_handler)

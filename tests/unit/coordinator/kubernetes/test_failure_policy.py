@@ -1,0 +1,69 @@
+"""Which Jobs get a failure policy that ignores disruptions."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import pytest
+
+from cw_snapshot.coordinator.kubernetes.admission import failure_policy, retries, wrapping
+from tests.support.kubernetes.table_api import TEMPLATE, TableApi, apply_patch
+
+NEVER = {"spec": TEMPLATE["spec"] | {"restartPolicy": "Never"}}
+
+
+def admitted(job, *, is_new=True):
+    changed = deepcopy(job)
+    apply_patch(changed, failure_policy.patch_for(job, is_new=is_new))
+    return changed
+
+
+@pytest.mark.parametrize(
+    ("limits", "mark"),
+    [
+        ({"backoffLimit": 0}, "no-retries"),
+        ({"backoffLimit": 1}, "has-retries"),
+        ({"backoffLimit": 2**31 - 1, "backoffLimitPerIndex": 0}, "no-retries"),
+    ],
+)
+def test_an_eviction_then_costs_no_retry_and_the_pods_spec_stays(limits, mark):
+    table = TableApi()
+    job = table.job(2, template=NEVER, **limits)
+    pod = table.pod("pod", job)
+    assert retries.of_job(job, pod, 2)
+    changed = admitted(job)
+    assert retries.of_job(changed, pod, 2) is None
+    assert changed["spec"]["template"]["spec"] == NEVER["spec"]
+    annotations = changed["spec"]["template"]["metadata"]["annotations"]
+    assert annotations == {wrapping.ADDED_POLICY: mark}
+    command = table.pod("next", changed, annotations=annotations)["spec"]["containers"][0]["command"]
+    assert ("--require-proof" in command) == (mark == "no-retries")
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"template": {"spec": TEMPLATE["spec"] | {"restartPolicy": "OnFailure"}}},
+        {"template": NEVER | {"metadata": {"labels": {"cw-snapshot/protect": "false"}}}},
+        {"template": {"spec": NEVER["spec"] | {"hostPID": True}}},
+        {"podFailurePolicy": {"rules": []}},
+        {"completionMode": "NonIndexed"},
+    ],
+)
+def test_a_job_that_has_decided_or_that_we_will_not_protect_is_left_alone(spec):
+    job = TableApi().job(2, **{"template": NEVER} | spec)
+    assert admitted(job) == job
+
+
+def test_the_job_of_a_launcher_is_left_alone():
+    table = TableApi()
+    job = table.job(1, owner=table.add("ray.io/v1", "RayJob", "ray", {}), template=NEVER)
+    assert admitted(job) == job
+
+
+def test_an_update_adds_no_policy_but_keeps_an_added_one_valid():
+    job = TableApi().job(1, template=NEVER, podReplacementPolicy="TerminatingOrFailed")
+    assert admitted(job, is_new=False) == job
+    applied_again = admitted(job)
+    applied_again["spec"]["podReplacementPolicy"] = "TerminatingOrFailed"
+    assert admitted(applied_again, is_new=False) == admitted(job)

@@ -1,0 +1,74 @@
+"""What the driver reads from a pod's spec: its volumes, and its owner's wish for same-step recovery."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from cw_snapshot.coordinator.kubernetes.driver.same_step import SAME_STEP_ANNOTATION, asks_for_same_step
+from cw_snapshot.coordinator.kubernetes.driver.volumes import volume_kinds
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun, PodRunRecord
+from tests.support.kubernetes.two_pod_run import run  # noqa: F401
+
+
+def template(text: str = "") -> dict:
+    annotations = {SAME_STEP_ANNOTATION: text} if text else None
+    return {"metadata": {"annotations": annotations}, "spec": {"containers": []}}
+
+
+def pytorch_job(master: str, worker: str) -> dict:
+    roles = {"Master": {"template": template(master)}, "Worker": {"template": template(worker)}}
+    return {"spec": {"pytorchReplicaSpecs": roles}}
+
+
+@pytest.mark.parametrize(
+    ("size", "pod", "owner", "expected"),
+    [
+        (2, template("true"), None, True),
+        (1, template("true"), None, False),
+        (2, template("false"), pytorch_job("false", ""), False),
+        (2, template(), pytorch_job("", "True"), True),
+        (
+            2,
+            template(),
+            {"spec": {"replicatedJobs": [{"template": {"spec": {"template": template("true")}}}]}},
+            True,
+        ),
+    ],
+)
+def test_any_template_asks_for_all_ranks(size, pod, owner, expected):
+    assert asks_for_same_step(PodRun("team", "run", "Job/run", size=size), pod, owner) == expected
+
+
+@pytest.mark.parametrize("is_wrapped", [True, False])
+def test_no_rank_gets_the_hook_unless_all_can(run, is_wrapped):  # noqa: F811
+    run.job["spec"]["template"]["metadata"] = template("true")["metadata"]
+    run.create("a", 0)
+    assert run.ask("a") == "wait"
+    run.create("b", 1, wrapped=is_wrapped)
+    assert run.ask("a") == ("run" if is_wrapped else "plain")
+    assert run.record.same_step and run.record.anew(run.now).same_step
+
+
+def test_a_record_of_an_older_release_has_no_hook():
+    older = {"run": {"namespace": "team", "name": "run", "title": "Job/run", "size": 2}, "version": 1}
+    assert not msgspec.convert(older, PodRunRecord).same_step
+
+
+def test_the_kinds_of_a_pods_volumes():
+    sources = ["hostPath", "csi", "ephemeral", "emptyDir", "persistentVolumeClaim", "nfs", "configMap"]
+    volumes = [{"name": source, source: {}} for source in sources]
+    volumes += [{"name": "vault", "emptyDir": {"medium": "Memory"}}]
+    mounts = [{"name": volume["name"], "mountPath": f"/{volume['name']}"} for volume in volumes]
+    mounts += [{"name": "hostPath", "mountPath": "/read", "readOnly": True}]
+    mounts += [{"name": "emptyDir", "mountPath": "/part", "subPath": "part"}]
+    sidecar = {"name": "vault", "restartPolicy": "Always", "volumeMounts": [{"name": "vault"}]}
+    spec = {"containers": [{"name": "main", "volumeMounts": mounts}], "initContainers": [sidecar]}
+    assert volume_kinds({"metadata": {}, "spec": spec | {"volumes": volumes}}) == {
+        "/hostPath": "node",
+        "/csi": "node",
+        "/ephemeral": "pod",
+        "/emptyDir": "pod",
+        "/part": "pod",
+        "/persistentVolumeClaim": "claim",
+    }

@@ -1,0 +1,215 @@
+"""When a run of wrapped pods keeps its saved work, although its record is lost or it has started anew."""
+
+import json
+import re
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.kubernetes.runner import rebuilding
+from cw_snapshot.coordinator.kubernetes.runner.expiry import expire_runs
+from cw_snapshot.coordinator.operations.commits.record_copy import add_record_copy
+from cw_snapshot.coordinator.operations.requests import TakeRequest
+from cw_snapshot.coordinator.records.kubernetes import way_back
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, hosts_key
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun, PodRunRecord
+from cw_snapshot.coordinator.records.store_check import StoreChecker
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import NodeManifest
+from tests.support.kubernetes.table_api import evict
+from tests.support.kubernetes.two_pod_run import run
+
+__all__ = ["run"]  # fixtures
+
+WEEK = 7 * 86_400
+
+
+def time_text(seconds):
+    return datetime.fromtimestamp(seconds, UTC).isoformat()
+
+
+class SavedRun:
+    """The leading runner and the repository, for a run that has begun."""
+
+    def __init__(self, run, folder):
+        self.run = run
+        self.settings = Settings(folder, repository=str(folder / "repository"))
+        (folder / "repository").mkdir()
+        self.repository = Repository.init(open_backend(folder / "repository"))
+        run.job["metadata"]["creationTimestamp"] = time_text(run.now - 10)
+        self.check()
+        run.begin()
+        for pod in run.pods.values():
+            pod["metadata"]["creationTimestamp"] = time_text(run.now - 10)
+
+    def check(self):
+        documents = self.run.documents
+        StoreChecker(documents.store).renew(
+            lambda: rebuilding.rebuild_runs(self.settings, self.run.api, documents, print)
+        )
+
+    def take(self, *, stop=True):
+        self.run.now += 100
+        record = self.run.record
+        summary = {"job": {"owner": "kubernetes:team", "labels": {"kubernetes.run": record.run.name}}}
+        add_record_copy(summary, TakeRequest(record.job, stop=stop), self.settings)
+        trees = [NodeManifest("n1", "0" * 64, 1)]
+        taken_at = datetime.fromtimestamp(self.run.now, UTC)
+        self.repository.commit(job=record.job, incarnation=0, nodes=trees, summary=summary, now=taken_at)
+        self.run.agent_notes(has_snapshot=True, eviction="saving" * stop)
+        return record.job
+
+    def put_record(self, record):
+        self.run.documents.change("team", self.run.record.run.name, lambda _: record)
+
+    def replace_pods(self):
+        for rank, name in enumerate("ab"):
+            self.run.api.remove(self.run.pods[name])
+            self.run.create(name, rank)
+            self.run.pods[name]["metadata"]["creationTimestamp"] = time_text(self.run.now + 1)
+
+    def start_anew(self):
+        self.run.agent_notes(state="ended")
+        self.replace_pods()
+        self.check()
+        assert self.run.ask("a") == "run"
+        self.run.agent_notes(state="adopted")
+
+    def expire(self, after):
+        now = self.run.now + after
+        return list(expire_runs(self.run.documents, self.run.api.get, lambda: self.repository, now))
+
+
+@pytest.fixture
+def site(run, tmp_path):
+    return SavedRun(run, tmp_path)
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+def test_a_saved_run_waits_for_its_record_and_resumes(run, site, has_backup):
+    backup = run.record if has_backup else None
+    job = site.take()
+    site.put_record(backup)
+    site.replace_pods()
+    assert run.ask("a") == "wait"
+    site.check()
+    assert run.ask("a") == "resume"
+    assert run.record.job == job
+    assert run.record.generation.last_end.how.prefers_own_checkpoint
+
+
+def test_the_next_restore_needs_an_answer_of_every_node(run, site, tmp_path, monkeypatch):
+    identity = dict.fromkeys(("authority", "certificate", "key"), "/dev/null")
+    nodes = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}
+    cluster = tmp_path / "cluster.json"
+    cluster.write_text(json.dumps({"schema": "cw-snapshot/cluster/1", "nodes": nodes, **identity}))
+    job = site.take()
+    site.put_record(None)
+    site.settings = replace(site.settings, cluster=cluster)
+    site.check()
+    assert run.documents.store.get(hosts_key(job)).document["nodes"] == ["n1", "n2"]
+
+
+def test_a_backups_older_generation_is_not_resumed_but_expires(run, site):
+    old = site.take(stop=False)
+    backup = run.record
+    site.check()
+    site.start_anew()
+    site.check()
+    run.agent_notes(state="adopted")
+    new = site.take()
+    site.put_record(backup)
+    site.check()
+    assert (run.record.job, list(run.record.abandoned)) == (new, [old])
+
+
+@pytest.mark.parametrize("fields", [{}, {"state": "ended", "eviction": ""}, {"since": 2e9, "eviction": ""}])
+def test_a_record_that_has_missed_nothing_stays_as_it_is(run, site, fields):
+    site.take()
+    run.agent_notes(**fields)
+    record = run.record
+    site.check()
+    assert run.record == record
+
+
+def test_without_a_leader_a_run_starts_after_a_minute_under_an_id_that_has_no_snapshots(run, site):
+    job = site.take()
+    site.put_record(None)
+    site.replace_pods()
+    assert [run.ask("a"), run.ask("a", after=61)] == ["wait", "run"]
+    started = run.record.job
+    site.check()
+    assert (run.record.job, list(run.record.abandoned)) == (started, [job])
+
+
+def test_an_owner_that_is_newer_than_the_last_check_never_waits(run, site):
+    run.now += 1000
+    run.job["metadata"]["creationTimestamp"] = time_text(run.now)
+    site.put_record(None)
+    site.replace_pods()
+    assert run.ask("a") == "run"
+
+
+@pytest.mark.parametrize("cluster", ["", "another"])
+def test_snapshots_without_a_record_expire_in_their_own_cluster(run, site, monkeypatch, cluster):
+    site.take()
+    site.put_record(None)
+    run.api.remove(run.job)
+    monkeypatch.setattr(PodRunDocuments, "cluster_id", lambda _: cluster)
+    site.check()
+    assert not site.expire(after=0)
+    assert len(site.expire(after=WEEK + 1)) == (0 if cluster else 1)
+
+
+def ask_to_go_back(run):
+    (request,) = re.findall(
+        r"kubectl annotate -n team --overwrite jobs/\S+ (\S+)=(\S+)`", str(run.api.events)
+    )
+    run.job["metadata"]["annotations"] = dict([request])
+
+
+def test_the_owner_can_go_back_once_by_the_words_in_the_event(run, site):
+    old = site.take(stop=False)
+    site.start_anew()
+    newer = site.take(stop=False)
+    site.check()
+    ask_to_go_back(run)
+    site.replace_pods()
+    assert run.ask("a") == "resume"
+    assert (run.record.job, list(run.record.abandoned)) == (old, [newer])
+    assert not run.record.generation.end(run.now).how.prefers_own_checkpoint
+
+    site.start_anew()
+    assert run.record.job not in (old, newer)
+    site.check()
+    site.replace_pods()
+    run.ask("a")
+    assert run.record.job != old
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_it_does_not_go_back_while_a_pod_of_the_later_start_may_run(run, site, is_deleted):
+    old = site.take(stop=False)
+    site.start_anew()
+    newer = site.take(stop=False)
+    ask_to_go_back(run)
+    if is_deleted:
+        evict(run.pods["a"], run.now)
+    run.replace_b()
+    answers = []
+    for seconds in (3, 40):
+        run.now += seconds
+        site.check()
+        answers.append(run.ask("c", after=0))
+    assert answers == ["wait", "wait" if is_deleted else "resume"]
+    assert run.record.job == newer != old
+
+
+@given(st.text())
+def test_any_annotation_is_read_or_ignored(text):
+    assert way_back.gone_back(PodRunRecord(PodRun("team", "run", "Job/run")), text, 0) is None

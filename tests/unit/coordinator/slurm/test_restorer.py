@@ -1,0 +1,168 @@
+"""When a requeued Slurm step is resumed, starts from the top, or fails, and what is counted.
+
+The records, the repository and `resume_job` are real. Only the tasks and the restore itself are not.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
+from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySnapshot, RecoverySources
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.operations.failures import RestoreAbortedError, RestoreInDoubtError
+from cw_snapshot.coordinator.operations.reports import RestoreReport
+from cw_snapshot.coordinator.policy.jobs.state import JobStats
+from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
+from cw_snapshot.coordinator.records.recovery_history import read_recoveries
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepStartDecision
+from cw_snapshot.coordinator.recovery.resume import cached
+from cw_snapshot.coordinator.slurm.node import restorer
+from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import RepositoryNotFoundError
+from cw_snapshot.storage.format.commit import SnapshotRef
+from tests.support.slurm_records import STEP_ID, RecordedJob
+
+TAKEN = 900
+SAVED = LastEnd(is_saved=True, had_signal=True)
+SILENT = NodeUnreachableError(node="n2", address="n2:1", why="it is late")
+
+
+class RequeuedStep(RecordedJob):
+    """It has snapshots from the times 800 and `TAKEN`, and a checkpoint of its own that is newer."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__(folder, monkeypatch)
+        self.repository = Repository.init(DirectoryBackend(folder / "repository", create=True))
+        self.older, self.newest = (self.take(at) for at in (800, TAKEN))
+        self.stats = JobStats(newest_at=TAKEN - 1, schedule={"every": 600})
+        self.cluster_file = folder / "cluster.yaml"
+        self.cluster_file.write_text(
+            "nodes: {n0: 'n0:1', n1: 'n1:1'}\nauthority: a\ncertificate: c\nkey: k\n"
+        )
+        self.errors = []
+        self.tried = []
+        task = {"state": "waiting", "size": 2, "pid": 1, "starttime": 1, "tether": 3}
+        survey = StepSurvey([(f"n{rank}", task | {"rank": rank}) for rank in range(2)])
+        monkeypatch.setattr(restorer, "survey_steps", lambda _, steps: dict.fromkeys(steps, survey))
+        monkeypatch.setattr(restorer, "Cluster", MagicMock())
+        monkeypatch.setattr(restorer, "ClusterExecutor", Mock())
+        monkeypatch.setattr(restorer, "restore", self._restore)
+        monkeypatch.setattr(restorer, "read_stats", lambda *_: self.stats)
+        monkeypatch.setattr(restorer, "open_repository", lambda _: Repository.open(folder / "repository"))
+        monkeypatch.setattr(runtime, "monotonic", lambda: self.now)
+        monkeypatch.setattr(runtime, "sleep", lambda seconds: setattr(self, "now", self.now + seconds))
+
+    def take(self, at: float) -> str:
+        created = datetime.fromtimestamp(at, UTC)
+        summary = {"owner": "uid:1000"}
+        return self.repository.commit(
+            job=STEP_ID, incarnation=0, nodes=[], summary=summary, now=created
+        ).snapshot
+
+    def _restore(self, request, *_):
+        assert self.record.starts["0"].outcome == "restoring"
+        assert request.finds_checkpoints
+        self.tried.append(request.snapshot.snapshot)
+        if request.yields_to_checkpoint:
+            raise RemoteError(error_document(OwnCheckpointIsNewerError(path="/out/last.ckpt")), "n0")
+        if self.errors:
+            raise self.errors.pop(0)
+        return RestoreReport(STEP_ID, request.snapshot.snapshot, in_cluster=True, redone_seconds=40)
+
+    def resume(self, last_end: LastEnd, ended_at: float = 0, requeued_at: float = 1000) -> StepStartDecision:
+        def requeue(record):
+            cause = RequeueCause.PREEMPTION if last_end.had_signal else RequeueCause.NODE_FAILURE
+            record.begin_attempt(1, requeued_at, "n[0-1]", cause)
+            record.steps[0].last_end = last_end
+            record.steps[0].ended_at = ended_at
+            record.starts["0"] = StepStartDecision("waiting", STEP_ID)
+
+        self.change(requeue)
+        settings = replace(self.settings, cluster=self.cluster_file)
+        restorer.StepRestorer(settings, self.documents, self.record, "0").run(60)
+        return self.record.starts["0"]
+
+
+@pytest.fixture
+def step(tmp_path, monkeypatch):
+    return RequeuedStep(tmp_path, monkeypatch)
+
+
+def test_a_saved_step_is_resumed_although_its_handler_has_written_a_checkpoint(step):
+    assert step.resume(SAVED, ended_at=TAKEN - 5).outcome == "resumed"
+    assert step.outcomes() == [("resumed", "preemption")]
+
+
+def test_a_fresh_snapshot_wins_after_a_nodes_death_and_counts_as_a_saving(step):
+    assert step.resume(LastEnd()).outcome == "resumed"
+    assert step.outcomes() == [("resumed", "node-failure")]
+    (recovery,) = read_recoveries(step.documents.store)
+    assert (recovery.job, recovery.lost_seconds) == (STEP_ID, 40)
+
+
+@pytest.mark.parametrize(
+    ("last_end", "times"),
+    [
+        pytest.param(LastEnd(had_signal=True), {}, id="it had its signal"),
+        pytest.param(LastEnd(), {"requeued_at": 2000}, id="a take was missed"),
+        pytest.param(SAVED, {"ended_at": TAKEN + 5}, id="the save's snapshot is gone"),
+    ],
+)
+def test_a_newer_checkpoint_wins_and_the_snapshot_is_kept(step, last_end, times):
+    start = step.resume(last_end, **times)
+    assert start.outcome == "anew"
+    assert start.why == f"its own checkpoint /out/last.ckpt is newer than its snapshot {step.newest}"
+    assert step.tried == [step.newest]
+    assert len(step.repository.list_snapshots()) == 2
+    assert not bad_snapshots(step.repository)
+    assert not read_recoveries(step.documents.store)
+
+
+def test_a_checkpoint_wins_over_the_snapshot_before_one_that_fails(step):
+    step.stats = JobStats()
+    step.errors = [RestoreAbortedError(cause="criu")] * 2
+    assert "own checkpoint" in step.resume(SAVED).why
+    assert step.tried == [step.newest, step.newest, step.older]
+
+
+def test_a_silent_node_costs_neither_the_newest_snapshot_nor_a_try(step):
+    step.errors = [SILENT] * 30
+    assert step.resume(SAVED).outcome == "resumed"
+    assert set(step.tried) == {step.newest}
+
+
+def test_it_waits_for_a_node_no_longer_than_resume_wait(step):
+    step.errors = [SILENT] * 200
+    start = step.resume(SAVED)
+    assert (start.outcome, step.now) == ("anew", 1062)
+    assert "resume_wait" in start.why
+
+
+def test_a_step_whose_trees_may_run_never_starts_from_the_top(step, monkeypatch):
+    step.errors = [RestoreInDoubtError(job=STEP_ID, nodes=["n1"], cause="it is silent")]
+    monkeypatch.setattr(restorer.StepRestorer, "_keep_whole_or_kill", Mock(side_effect=SILENT))
+    assert step.resume(SAVED).outcome == "failed"
+    assert step.outcomes() == [("harmed", "not-resumed-in-time")]
+
+
+def test_the_caches_stand_in_for_a_repository_that_is_away(step, monkeypatch):
+    commit = step.repository.read_commit(SnapshotRef(STEP_ID, step.newest))
+    caches = Mock(read_commit=lambda _: commit, is_cached=lambda _: True)
+    offered = RecoverySources([RecoverySnapshot(commit, "durable")], [], caches)
+    monkeypatch.setattr(cached, "Cluster", MagicMock())
+    monkeypatch.setattr(cached, "recovery_sources", lambda *_, **__: nullcontext(offered))
+    monkeypatch.setattr(restorer, "open_repository", Mock(side_effect=RepositoryNotFoundError(store="repo")))
+    step.settings = replace(step.settings, cache_size=1 << 30)
+    assert step.resume(SAVED).outcome == "resumed"
