@@ -82,7 +82,7 @@ def measure(e: Engine, job: Job, rounds: int) -> tuple[list[dict[str, Any]], flo
     with watched(out) as peer:
         e.ok("take", name, "--stop")
         e.restore(f"latest:{name}", "--nodes", f"n1,{there}")
-    e.ok("stop", name, "--grace", "0s")
+    e.ok("stop", name, "--kill-after", "0s")
     return moves, peer["gap_seconds"]
 
 

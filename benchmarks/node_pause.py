@@ -87,11 +87,11 @@ def one(gib: float, pages: str, rounds: int) -> tuple[list[float], list[dict[str
         parts.clear()
         for _ in range(rounds):
             if pages == "huge":
-                e.ok("stop", "ddp", "--grace", "0s")
+                e.ok("stop", "ddp", "--kill-after", "0s")
                 start()
             take()
             time.sleep(SETTLE_SECONDS)
-        e.ok("stop", "ddp", "--grace", "0s")
+        e.ok("stop", "ddp", "--kill-after", "0s")
     return stalls, parts
 
 

@@ -35,7 +35,7 @@ def after_a_death(e: Engine, lab: Lab, *, by_hand: bool) -> dict[str, Any]:
 
     def bring_back() -> None:
         if by_hand:
-            e.ok("stop", "ddp", "--grace", "0s", "--assume-dead", dead)
+            e.ok("stop", "ddp", "--kill-after", "0s", "--assume-dead", dead)
             e.restore("latest:ddp", "--nodes", f"n1,{spare}", "--assume-dead", dead)
         else:
             sample.update(e.ok("recover", "ddp", "--json").json)

@@ -129,7 +129,7 @@ def measure(
         e.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
         (node,) = lab.plan.members
         where, enter = ["--nodes", node.name], namespaces.command_prefix(node.namespace)
-        stop = partial(e.ok, "stop", "ddp", "--grace", "0s")
+        stop = partial(e.ok, "stop", "ddp", "--kill-after", "0s")
     command = [sys.executable, "-u", Path("examples/train_ddp.py").absolute(), "--out", out]
     words = [*command, "--steps", "1000000", "--width", str(job.width), "--times"]
     e.job("ddp", words, "--nproc-per-node", str(job.ranks), *where)

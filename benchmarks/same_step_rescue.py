@@ -54,7 +54,7 @@ def _row(name: str, width: int, *, sharded: bool) -> Row:
             eventually("ready", lambda: e.ok("ps", "--json").json["cluster_jobs"][0]["same_step"] == "ready")
             lab.kill(_DEAD)
             before = _received(lab, living)
-            replay = e.ok("recover", "train", "--wait", "100s", "--json").json["same_step"]
+            replay = e.ok("recover", "train", "--proof-timeout", "100s", "--json").json["same_step"]
             network = _received(lab, living) - before
     finally:
         labs.down(lab_name)

@@ -32,7 +32,7 @@ def test_files_are_those_of_the_instant(engine: Engine, podman: Podman) -> None:
     engine.ok("repo", "diff", *engine.snapshots())
     copy = engine.folder / "copy"
     engine.ok("repo", "init", "--repo", copy)
-    engine.ok("repo", "copy", "latest:job", "--to", copy)
+    engine.ok("repo", "copy", "latest:job", "--to-repo", copy)
     engine.ok("verify", "latest:job", "--repo", copy)
     new.remove()
     engine.ok(*into(third := start(podman, WAITS)), "--repo", copy)
@@ -130,7 +130,7 @@ def test_a_second_take_reads_only_the_changed_file(engine: Engine, podman: Podma
     old.exec("sh", "-ec", "cd /opt; touch -r b t; printf x | dd of=b conv=notrunc; touch -r t b; rm t")
     assert first - bytes_read() == pytest.approx(80 * mib, abs=4 * mib)
 
-    engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--grace", "0")
+    engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--free-after", "0")
     sums = old.exec("sh", "-ec", "cksum /opt/*")
     old.remove()
     engine.ok(*into(new := start(podman, WAITS)))

@@ -72,7 +72,17 @@ def test_the_root_of_a_user_namespace_is_not_root():
 
 @pytest.mark.slow
 def test_four_capabilities_save_a_job_for_the_next_container(podman, engine):
-    command = [COMMAND, "resume-or-run", "--job-id", "job", "--on-signal", "TERM", "--grace", "200s", "--"]
+    command = [
+        COMMAND,
+        "resume-or-run",
+        "--job-id",
+        "job",
+        "--on-signal",
+        "TERM",
+        "--notice-period",
+        "200s",
+        "--",
+    ]
 
     def numbers(box: Box) -> list[str]:
         return list(filter(str.isdigit, whole_lines(box.logs())))

@@ -58,7 +58,7 @@ def test_the_bundle_on_a_read_only_mount(release: Path, tmp_path: Path, suite: s
 def test_the_bundle_moves_a_job_between_nodes(release: Path, tmp_path: Path) -> None:
     """Agents, their workers, ip, nft and libnftables all come from the bundle."""
     script = """
-        cw-snapshot lab up --nodes 2
+        cw-snapshot lab up --node-count 2
         export CW_SNAPSHOT_CLUSTER=/run/cw-snapshot/labs/lab/cluster.json
         start --nodes n1
         cw-snapshot migrate job --from n1 --to n2

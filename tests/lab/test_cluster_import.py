@@ -37,7 +37,7 @@ def test_a_leased_job_is_imported_and_recovers_and_a_stale_store_is_repaired(mac
     assert (shared.find("train"), imported(a)) == (before, {})
 
     a.lab.isolate("n2")
-    report = b.engine.ok("recover", "train", "--wait", "100s", "--json").json
+    report = b.engine.ok("recover", "train", "--proof-timeout", "100s", "--json").json
     assert (report["recovered"], report["proofs"]) == (True, {"n2": "lease"})
     a.lab.rejoin("n2")
     after = shared.find("train")

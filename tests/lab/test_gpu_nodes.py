@@ -95,7 +95,7 @@ def test_a_take_and_a_restore_of_the_gpus_of_two_nodes(nodes: GpuNodes) -> None:
         assert 0 < times["locked"] < times["held"] < times["stopped"] < times["went"]
     fake_gpu.assert_undisturbed(nodes.trains(), RANKS)
 
-    engine.ok("stop", "gpus", "--grace", "0s")
+    engine.ok("stop", "gpus", "--kill-after", "0s")
     before = [nodes.told(rank) for rank in range(RANKS)]
     # Where one can't have its memory back no other runs on: it would be half a job.
     nodes.driver.write_text("restore 1 304\n")

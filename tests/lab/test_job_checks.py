@@ -49,10 +49,10 @@ def test_a_tree_that_has_migrated(engine: Engine, make_lab: MakeLab, tmp_path: P
     (job,) = engine.ok("ps", "--json").json["cluster_jobs"]
     assert [one["code"] for one in job["running_findings"]] == ["traced"]
     assert TRACED in engine.ok("logs", "train").out
-    engine.ok("report", "--html", "--output", page := tmp_path / "page.html")
+    engine.ok("status-page", "--output", page := tmp_path / "page.html")
     assert "be taken: a debugger" in page.read_text()
 
     toggle(root)
     eventually("it is withdrawn", lambda: METRIC not in metrics.read_text())
-    engine.ok("stop", "train", "--grace", "0s")
+    engine.ok("stop", "train", "--kill-after", "0s")
     job_checks.assert_none_left(cluster.lab.folder)

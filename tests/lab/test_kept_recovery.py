@@ -32,7 +32,7 @@ def lose(job: Training, node: str) -> str:
     """Recover from its death, and train beyond the step at which it died."""
     job.lab.kill(node)
     reached = len(by_step(job.out)[0])
-    said = says(job, "recover", "train", "--wait", "100s")
+    said = says(job, "recover", "train", "--proof-timeout", "100s")
     while len(by_step(job.out)[0]) <= reached + 1:
         job.wait_steps(1)
     return said

@@ -135,7 +135,7 @@ def test_a_destination_that_dies_with_its_verdict_costs_nothing(moves, engine, u
     node = moves.lab.node("n3")
     namespaces.kill_processes([node.namespace], timedelta(seconds=20))
     eventually("it is off", lambda: agents.agent_pid(moves.lab.folder, node) is None)
-    settled = engine.ok("migrate", "train", "--settle", "--assume-dead", "n3", "--json").json
+    settled = engine.ok("settle", "train", "--assume-dead", "n3", "--json").json
     assert (settled["verdict"], settled["nodes"]) == ("ended", ["n1", "n2"])
     assert moves.finish() == undisturbed
 

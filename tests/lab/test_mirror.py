@@ -92,7 +92,7 @@ def test_the_mirror_follows_plans_a_migration_a_restore_and_a_death(engine, make
     job.await_new_versions("n1", "n3")
     job.wait_steps(10)
     job.lab.kill("n1")
-    replay = engine.ok("recover", "train", "--wait", "100s", "--json").json["same_step"]
+    replay = engine.ok("recover", "train", "--proof-timeout", "100s", "--json").json["same_step"]
     assert replay["steps_lost"] == 0, replay
     job.await_new_versions("n2", "n3")
     losses = job.finish()

@@ -45,7 +45,7 @@ def pair(engine, make_lab):
 
 @pytest.mark.slow
 def test_a_job_does_not_escape_stop_by_moving(pair, engine):
-    words = [sys.executable, "-m", "cw_snapshot.cli", "stop", "job", "--grace", "300s"]
+    words = [sys.executable, "-m", "cw_snapshot.cli", "stop", "job", "--kill-after", "300s"]
     stop = engine.other_process(words, env=engine.environment)
     eventually("it got SIGTERM", (engine.folder / "asked").exists, 60)
     assert engine.run("migrate", "job", "--from", "n1", "--max-pause", "60s").code in (0, 10)
@@ -85,7 +85,7 @@ def test_plans_and_remains(pair, engine):
     jobs = ClusterJobStore(Path(engine.environment["CW_SNAPSHOT_STATE_DIR"]))
     after = asdict(replace(jobs.find("job"), nodes=["gone"]))
     jobs.save_migration(OpenMigration("earlier", "job", "gone", ["n1", "gone"], after, "went"))
-    settled = engine.run("migrate", "job", "--settle", "--assume-dead", "gone", "--json")
+    settled = engine.run("settle", "job", "--assume-dead", "gone", "--json")
     assert (settled.code, settled.json["code"]) == (10, "moved-tree-lost")
     jobs.save(replace(jobs.find("job"), nodes=["n1"]))
 

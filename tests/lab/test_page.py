@@ -29,13 +29,13 @@ def test_takes_failures_and_a_move(engine, make_lab):
     engine.ok("take", "moved", "--max-pause", "60s")
     engine.ok("migrate", "moved", "--from", "n1", "--to", "n2", "--max-pause", "60s")
 
-    report = engine.ok("report", "--html", "--json").json
+    report = engine.ok("status-page", "--json").json
     page = engine.folder / "cw-snapshot-report.html"
     assert report["at_risk"] == ["refused"]
     assert [damaged in line for line in report["unread"]] == [True]
     assert page.stat().st_mode & 0o777 == 0o600
     assert "hunter2" not in page.read_text()
-    assert engine.run("report", "--html").code == 3
+    assert engine.run("status-page").code == 3
     with chromium(engine.folder / "profile") as browser:
         browser.open(page.as_uri())
         (refused,) = browser.each("#job-refused")
@@ -48,6 +48,6 @@ def test_takes_failures_and_a_move(engine, make_lab):
 
         for job in ("moved", "back"):  # stopped on purpose: no alarm
             engine.ok("take", job, "--stop")
-        engine.ok("report", "--html", "--force")
+        engine.ok("status-page", "--force")
         browser.open(page.as_uri())
         assert browser.each(".over .name b") == ["back", "moved"]

@@ -50,7 +50,7 @@ def run(name: str, tmp_path: Path) -> Command:
 
 @pytest.fixture
 def lab(name: str, run: Command) -> Lab:
-    code, text = run("lab up --leaves 3 --spines 2 --nodes 6")
+    code, text = run("lab up --leaves 3 --spines 2 --node-count 6")
     assert code == 0 and "leaf3  n5 n6  spine1 spine2" in text, text
     # Earlier releases on this machine read it.
     record = json.loads((labs.FOLDER / name / "lab.json").read_text())
@@ -93,7 +93,7 @@ def test_it_names_the_faulty_links_and_no_other(lab: Lab, run: Command) -> None:
     for words, status in {
         "lab degrade leaf1 leaf2 --loss 1%": 6,
         "lab degrade spine1 leaf2 --loss 0.01": 2,
-        "lab up --leaves 2 --spines 2 --nodes 6": 3,
+        "lab up --leaves 2 --spines 2 --node-count 6": 3,
         "network probe --nics wlan": 3,
         "network probe --nodes n1": 2,
     }.items():

@@ -37,7 +37,7 @@ def protected(cluster: Cluster, *run: str) -> str:
 
 
 def recover(cluster: Cluster, *options):
-    report = cluster.engine.ok("recover", "train", "--wait", "100s", "--json", *options).json
+    report = cluster.engine.ok("recover", "train", "--proof-timeout", "100s", "--json", *options).json
     cluster.wait_steps(2)
     return report
 
@@ -51,7 +51,7 @@ def test_one_death_after_another(engine, make_lab, undisturbed):
     assert not recover(cluster)["recovered"]
     cluster.lab.kill("n2")
     assert places(engine.ok("recover", "train", "--plan", "--json").json) == ["n1", "n3"]
-    assert engine.run("recover", "train", "--to", "n1", "--json").json["code"] == "no-spare"
+    assert engine.run("recover", "train", "--spares", "n1", "--json").json["code"] == "no-spare"
     assert has_tree(cluster, "n1")
 
     report = recover(cluster)
@@ -73,7 +73,7 @@ def test_one_death_after_another(engine, make_lab, undisturbed):
 
     cluster.lab.kill("n1")  # it reboots before anybody looks
     cluster.lab.revive("n1")
-    done = engine.ok("recover", "train", "--wait", "100s", "--json")
+    done = engine.ok("recover", "train", "--proof-timeout", "100s", "--json")
     assert (places(done.json), warnings_in(done.err)) == (["n1", "n3"], [])
     cluster.wait_steps(2)
     assert engine.store.cluster.find("train").labels == {"team": "a"}
@@ -120,13 +120,13 @@ def test_silence_is_not_death(engine, make_lab):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
     protected(cluster)
     cluster.lab.isolate("n2")
-    refused = engine.run("recover", "train", "--wait", "0s")
+    refused = engine.run("recover", "train", "--proof-timeout", "0s")
     assert (refused.code, "--assume-dead n2" in refused.err) == (3, True)
     assert [has_tree(cluster, node) for node in ("n1", "n2", "n3")] == [True, True, False]
     assert recover(cluster, "--assume-dead", "n2")["proofs"] == {"n2": "assumed"}
 
     cluster.lab.kill("n3")
-    assert engine.run("stop", "train", "--grace", "0s", "--assume-dead", "n3").code == 0
+    assert engine.run("stop", "train", "--kill-after", "0s", "--assume-dead", "n3").code == 0
     assert not engine.ok("recover", "train", "--json").json["recovered"]
 
 
@@ -151,9 +151,9 @@ def test_a_cut_that_heals_leaves_one_copy(engine, make_lab, undisturbed):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
     protected(cluster, "--lease", "15s")
     os.kill(agents.agent_pid(cluster.lab.folder, cluster.lab.node("n2")), signal.SIGKILL)
-    assert engine.run("recover", "train", "--wait", "0s", "--json").json["code"] == "death-unproven"
+    assert engine.run("recover", "train", "--proof-timeout", "0s", "--json").json["code"] == "death-unproven"
     cluster.lab.isolate("n2")
-    command = engine.start("recover", "train", "--wait", "100s", "--json", stdout=subprocess.PIPE)
+    command = engine.start("recover", "train", "--proof-timeout", "100s", "--json", stdout=subprocess.PIPE)
     eventually(
         "the spare has a tree", lambda: has_tree(cluster, "n3") or command.poll() is not None, pause=0.1
     )
@@ -173,7 +173,7 @@ def test_the_commanding_node_dies_and_then_two_at_once(engine, make_lab, monkeyp
     cluster.migrate("n2", "n3")  # which no snapshot knows
     cluster.lab.kill("n1")
     engine.state.rename(engine.folder / "lost with n1")
-    report = recover(cluster, "--to", "n2")
+    report = recover(cluster, "--spares", "n2")
     assert places(report) == ["n3", "n2"]  # tree 1 has started on n2
     assert any(tree["source_bytes"]["store"] for tree in report["trees"]) == (cache == "0")
 
@@ -334,8 +334,8 @@ def test_a_hung_agent_of_another_node_keeps_no_job_down(engine, make_lab):
         assert not engine.ok("migrate", "train", "--from", "n3", "--to", "n2", "--json").json["restarted"]
         lab.kill("n1")
         assert engine.ok("recover", "train", "--json").json["recovered"]
-        engine.ok("stop", "train", "--grace", "0s", "--assume-dead", "n4")
-        engine.ok("rm", "--job", "train")
+        engine.ok("stop", "train", "--kill-after", "0s", "--assume-dead", "n4")
+        engine.ok("rm-job", "train")
     finally:
         os.kill(hung, signal.SIGCONT)
 

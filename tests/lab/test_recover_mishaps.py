@@ -66,7 +66,7 @@ def test_files_as_people_leave_them(engine, make_lab):
     edited = cluster.lab.cluster_file.with_name("edited.json")
     edited.write_text(cluster.lab.cluster_file.read_text(), encoding="utf-8-sig", newline="\r\n")
     engine.environment["CW_SNAPSHOT_CLUSTER"] = str(edited)
-    assert recover(cluster, "--plan", "--to", "n3")["proofs"] == {"n2": "scheduler"}
+    assert recover(cluster, "--plan", "--spares", "n3")["proofs"] == {"n2": "scheduler"}
 
 
 @pytest.mark.slow
@@ -74,10 +74,10 @@ def test_options_that_name_the_wrong_nodes(engine, make_lab):
     cluster = Cluster(engine, make_lab(nodes=4, nics=1), ())
     taken(cluster)
     cluster.lab.kill("n2", confirmed=False)
-    refused = engine.run("recover", "train", "--assume-dead", "n22", "--wait", "0s", "--json").json
+    refused = engine.run("recover", "train", "--assume-dead", "n22", "--proof-timeout", "0s", "--json").json
     assert "has no node n22" in " ".join(refused["evidence"]) and "n22" not in refused["fix"]
     cluster.lab.drain("n3")
-    assert places(recover(cluster, "--assume-dead", "n2", "--to", "n3,n4")) == ["n1", "n4"]
+    assert places(recover(cluster, "--assume-dead", "n2", "--spares", "n3,n4")) == ["n1", "n4"]
 
 
 @pytest.mark.slow

@@ -69,14 +69,14 @@ class OnNodes(OnOneMachine):
         if "n1" not in self.nodes:
             return super().resume()
         self.nodes = ("--nodes", "n2")
-        return self._succeeds("recover", "job", "--to", "n2")
+        return self._succeeds("recover", "job", "--spares", "n2")
 
 
 class Supervised(OnNodes):
     route = Route.SUPERVISED
 
     def start(self):
-        words = ("resume-or-run", *self.nodes, "--on-signal", "TERM", "--grace", "30s", *JOB)
+        words = ("resume-or-run", *self.nodes, "--on-signal", "TERM", "--notice-period", "30s", *JOB)
         environment = self.engine.environment
         self.supervisor = self.engine.other_process([COMMAND, *words], env=environment, cwd=self.folder)
 

@@ -30,7 +30,7 @@ def protected(engine, lab, program=TRAINING, protection=("--same-step",)) -> Clu
 
 
 def recover(cluster):
-    done = cluster.engine.run("recover", "train", "--wait", "100s", "--json")
+    done = cluster.engine.run("recover", "train", "--proof-timeout", "100s", "--json")
     assert done.code == 0, (done, *cluster.logs())
     return done.json
 

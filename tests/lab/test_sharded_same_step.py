@@ -83,7 +83,7 @@ class PacedTraining(Cluster):
         time.sleep(chance.uniform(0, 2 * seconds))
         self.lab.kill(dead := chance.choice(NODES))
         self.allow(self.step + 3)  # the proof needs two steps
-        done = self.engine.run("recover", "train", "--wait", "100s", "--json")
+        done = self.engine.run("recover", "train", "--proof-timeout", "100s", "--json")
         assert done.code == 0, (done, *self.logs())
         print(replay := done.json["same_step"])
         assert (replay["steps_lost"], replay["skipped_steps"] > 0) == (0, True), replay

@@ -119,7 +119,7 @@ def test_each_command_on_another_machine(machines, undisturbed):
     b.migrate("n2", "n3")
     b.take(*PATIENT)
     a.lab.kill("n3")
-    assert places(c.engine.ok("recover", "train", "--to", "n4", "--json").json) == ["n1", "n4"]
+    assert places(c.engine.ok("recover", "train", "--spares", "n4", "--json").json) == ["n1", "n4"]
     assert listed(a) == ("running", ["n1", "n4"])
     assert list(a.take(*PATIENT)["nodes"]) == ["n1", "n4"]
     assert b.engine.ok("settle", "train", "--json").json["nodes"] == ["n1", "n4"]

@@ -1,4 +1,4 @@
-"""`links JOB` names the node or link that was slowed, and `links --test` the link that was cut."""
+"""`links JOB` names the node or link that was slowed, and `network test` the link that was cut."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def wait_for(cluster: Cluster, kind: str, node: str | None) -> Any:
 
 
 def faults(engine: Engine, *options: str) -> tuple[int, set[str]]:
-    done = engine.run("links", "--test", "--json", *options)
+    done = engine.run("network", "test", "--json", *options)
     assert done.code in (0, 20, 21), done.err
     print(done.json["faults"], done.json["networks"], done.json["seconds"])
     return done.code, {" ".join([one["state"], one["kind"], *one["nics"]]) for one in done.json["faults"]}
@@ -86,7 +86,7 @@ def test_cut_links_are_named(engine: Engine, make_lab: MakeLab) -> None:
     options = ("--nodes", "n1,n2,n3", "--nics", "eth", "--within", "3m", "--factor", "inf")
     assert faults(engine, *options) == (21, {"dead nic n2:eth0", "dead nic n3:eth1"})
     eventually("nothing listens on the NICs", lambda: "%eth" not in on(lab, "n1", "ss -Htln"), 30)
-    refused = engine.run("links", "--test", "--nodes", "n1,n2,n3", "--within", "1s")
+    refused = engine.run("network", "test", "--nodes", "n1,n2,n3", "--within", "1s")
     assert (refused.code, "--within 5s" in refused.err) == (3, True)
     on(lab, "n2", "ip address flush dev eth0")
     assert faults(engine, *options, "--nics", "eth0") == (21, {"dead nic n2:eth0"})

@@ -84,7 +84,7 @@ def test_a_batch_job_outlasts_a_restart_and_a_death(cluster, slurm, undisturbed)
 
     cluster.lab.kill("n3", confirmed=False)
     slurm.run("scontrol", "update", "NodeName=n3", "State=DOWN", "Reason=silent")
-    assert engine.run("recover", "train", "--wait", "0s", "--json").json["code"] == "death-unproven"
+    assert engine.run("recover", "train", "--proof-timeout", "0s", "--json").json["code"] == "death-unproven"
     cluster.lab.kill("n3")
     assert engine.ok("recover", "train", "--json").json["recovered"]
     assert (slurm.facts(job)["NodeList"], slurm.state(filler)) == ("n[1,4]", "PENDING")
@@ -113,7 +113,7 @@ def test_before_slurm_notices_and_off_the_batch_host(cluster, slurm):
     eventually("its request is gone", lambda: not requests(slurm), 30)
 
     slurm.run("scancel", str(other))
-    engine.ok("recover", "train", "--to", "n4")
+    engine.ok("recover", "train", "--spares", "n4")
     assert "cut its power" in slurm.run("sinfo", "-h", "-n", "n2", "-o", "%E")
     slurm.run("scontrol", "update", "NodeName=n2", "State=DOWN", "Reason=silent")
     engine.ok("migrate", "train", "--from", "n1", "--or-restart", "--drain", "fan", "--max-pause", "60s")
@@ -130,13 +130,13 @@ def test_the_slower_of_two_machines_does_not_give_back_the_spare(cluster, slurm)
     cluster.take("--max-pause", "60s")
     cluster.lab.kill("n2")
     slower = engine.other_process(
-        [sys.executable, "-c", HALTS, "recover", "train", "--to", "n3", "--json"],
+        [sys.executable, "-c", HALTS, "recover", "train", "--spares", "n3", "--json"],
         env=engine.environment,
         stdout=subprocess.PIPE,
     )
     eventually("it has its spare", lambda: stopped([slower.pid]), 60)
     elsewhere = {**engine.environment, "CW_SNAPSHOT_STATE_DIR": str(engine.folder / "elsewhere")}
-    assert engine.ok("recover", "train", "--to", "n3", "--json", env=elsewhere).json["recovered"]
+    assert engine.ok("recover", "train", "--spares", "n3", "--json", env=elsewhere).json["recovered"]
     slower.send_signal(signal.SIGCONT)
     # This Slurm would refuse to shrink the job, and a third note would say so.
     changed, restored = json.loads(slower.communicate()[0])["notes"]

@@ -95,7 +95,7 @@ def test_the_masters_address_survives_a_return_to_its_node(engine: Engine, make_
     for name, (dead, nodes) in enumerate((("n1", ["n3", "n2"]), ("n2", ["n1", "n3"])), 1):
         talk.take()
         talk.lab.kill(dead)
-        report = engine.ok("recover", "talk", "--wait", "100s", "--json").json
+        report = engine.ok("recover", "talk", "--proof-timeout", "100s", "--json").json
         assert [tree["to"] for tree in report["trees"]] == nodes
         talk.lab.revive(dead)
         talk.dial(str(name))

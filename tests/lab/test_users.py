@@ -59,9 +59,9 @@ def test_nodes_check_the_owner_and_record_the_caller(engine: Engine, make_lab: M
     record, kept = engine.store.cluster.find("job"), logs()
     assert record and kept
     engine.store.cluster.save(replace(record, user="daemon", owner="uid:1"))
-    users.run("rm", "--job", "job", user="daemon")
+    users.run("rm-job", "job", user="daemon")
     assert logs() == kept
     engine.store.cluster.save(record)
-    users.ok("rm", "--job", "job")
+    users.ok("rm-job", "job")
     assert not logs() and not engine.store.cluster.find("job") and engine.snapshots()
     assert ("remove", "nobody", True) in ends("n1") & ends("n2")

@@ -47,7 +47,7 @@ class Writers(Cluster):
     def replace(self, tree: int, *options: str) -> Any:
         """Recover the job, and check that the tree's old node wrote nothing after its new one began."""
         before = self.writers(tree)
-        report = self.engine.ok("recover", "train", "--wait", "100s", "--json", *options).json
+        report = self.engine.ok("recover", "train", "--proof-timeout", "100s", "--json", *options).json
         node = report["trees"][tree]["from"]
         eventually("the new tree writes", lambda: self.writers(tree) != before)
         self.wait_lost(node, tree)
@@ -72,7 +72,7 @@ def test_a_plain_node_and_then_a_witness_are_cut_off(job: Writers) -> None:
     job.take()
 
     job.lab.isolate("n4")
-    assert job.replace(0, "--to", "n1")["proofs"] == {"n4": "lease"}
+    assert job.replace(0, "--spares", "n1")["proofs"] == {"n4": "lease"}
     job.lab.rejoin("n4")
 
     job.lab.isolate("n3")
@@ -81,7 +81,7 @@ def test_a_plain_node_and_then_a_witness_are_cut_off(job: Writers) -> None:
     policy.write_text("version: 1\npolicies: [{name: p, selector: {job_id: train}, schedule: {every: 1h}}]\n")
     policy.chmod(0o600)
     assert "one more dead witness ends job train" in job.engine.ok("policy", "explain", policy).err
-    assert job.replace(1, "--to", "n2")["proofs"] == {"n3": "lease"}
+    assert job.replace(1, "--spares", "n2")["proofs"] == {"n3": "lease"}
     assert job.record["witnesses"] == ["n1", "n2", "n4"]
     assert "witness" not in job.engine.ok("ps").err
 
@@ -97,7 +97,7 @@ def test_a_witness_that_reaches_etcd_and_no_other_node(job: Writers) -> None:
     namespaces.run([*nft, f"table ip cut {{ {chain}; }}"])
     job.wait_lost("n3", 1)
     assert job.record["state"] == "partial", "the other tree still has two of three witnesses"
-    job.replace(1, "--broken", "n3", "--to", "n2")
+    job.replace(1, "--broken", "n3", "--spares", "n2")
     assert job.record["lease"] == 12
 
 

@@ -49,7 +49,7 @@ def test_staged_and_closed_files_come_back_and_are_read_once(engine: Engine, las
         file.write(b"changed")
     assert first - bytes_read() == pytest.approx(70 * MIB, abs=4 * MIB)
 
-    engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--grace", "0")
+    engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--free-after", "0")
     engine.stop("job")
     kept = closed.rename(lasting / "kept")
     staged.unlink()

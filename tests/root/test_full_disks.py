@@ -55,7 +55,7 @@ def test_what_frees_them_needs_no_room(small: Engine) -> None:
     assert "counter" in small.ok("ps").out
     small.ok("status")
     small.ok("rm", "latest:counter")
-    done = small.ok("repo", "prune", "--alone", "--grace", "0", "--json").json
+    done = small.ok("repo", "prune", "--alone", "--free-after", "0", "--json").json
     assert done["freed_packs"] > 0
     assert not [path for path in (small.repository / "packs").rglob("*") if path.is_file()]
     small.ok("stop", "counter")

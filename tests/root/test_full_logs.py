@@ -89,10 +89,10 @@ def test_two_users_on_a_small_disk(engine: Engine, small: Path) -> None:
         shutil.rmtree(go.parent)
     assert users.ok("logs", "nobody.noisy", "--json").json["output"] == log.read_text()
 
-    assert users.run("rm", "--job", "nobody.noisy").code == 3
+    assert users.run("rm-job", "nobody.noisy").code == 3
     engine.stop("nobody.noisy")
-    assert users.run("rm", "--job", "nobody.noisy", user="daemon").code == 6
-    assert users.ok("rm", "--job", "nobody.noisy", "--json").json["jobs"] == ["nobody.noisy"]
+    assert users.run("rm-job", "nobody.noisy", user="daemon").code == 6
+    assert users.ok("rm-job", "nobody.noisy", "--json").json["jobs"] == ["nobody.noisy"]
     assert not log.parents[1].exists() and len(engine.snapshots()) == 2
     last = trail(small)[-1]
     assert (last["action"], last["job"], last["who"]["user"]) == ("remove", "nobody.noisy", "nobody")

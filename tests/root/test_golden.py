@@ -68,7 +68,7 @@ def test_a_releases_large_repository_is_whole_and_can_be_pruned(
 ) -> None:
     copy = shutil.copytree(release.folder / name, engine.folder / "large")
     engine.ok("repo", "verify", "--read-data", "--repo", copy)
-    engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--grace", "0", "--repo", copy)
+    engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--free-after", "0", "--repo", copy)
     assert_it_counts_on(engine, copy)
     assert len(engine.snapshots()) == 2, "the pinned one and the newest"
     engine.verify_all()

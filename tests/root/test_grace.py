@@ -39,7 +39,7 @@ def test_a_restore_waits_for_ranks_that_are_still_exiting(engine: Engine) -> Non
     (rank,), ptrace = procfs.children(engine.root("j")), ctypes.CDLL(None).ptrace
     assert ptrace(PTRACE_SEIZE, rank, None, ctypes.c_long(PTRACE_O_TRACEEXIT)) == 0
     try:
-        engine.ok("stop", "j", "--grace", "0s")
+        engine.ok("stop", "j", "--kill-after", "0s")
         restore = engine.start("restore", "latest:j")
         with suppress(subprocess.TimeoutExpired):
             restore.wait(3)

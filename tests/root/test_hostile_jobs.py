@@ -121,4 +121,4 @@ def test_stop_of_a_job_that_ignores_sigterm(engine: Engine) -> None:
     """However short the grace, `stop` tells of the end when it has come."""
     engine.job("deaf", ["sh", "-c", "trap '' TERM; echo on; while :; do sleep 1; done"])
     eventually("it began", lambda: engine.log("deaf") == ["on"])
-    assert engine.ok("stop", "deaf", "--grace", "0", "--json").json["state"] == "ended"
+    assert engine.ok("stop", "deaf", "--kill-after", "0", "--json").json["state"] == "ended"

@@ -49,7 +49,7 @@ def test_an_obstacle_is_told_and_withdrawn(engine: Engine, tmp_path: Path) -> No
     assert line.removeprefix("cw-snapshot: ") in engine.ok("ps").err
     (listed,) = engine.ok("ps", "--json").json["jobs"]
     assert [(one["code"], one["severity"]) for one in listed["running_findings"]] == [("traced", "refusal")]
-    engine.ok("report", "--html", "--output", page := tmp_path / "page.html")
+    engine.ok("status-page", "--output", page := tmp_path / "page.html")
     assert "be taken: a debugger" in page.read_text() and "(&lt;b&gt;" in page.read_text()
 
     toggle(engine.root("odd"))

@@ -149,7 +149,7 @@ def test_a_job_goes_on_where_it_was_or_starts(engine: Engine) -> None:
         *words,
         "--on-signal",
         "USR1",
-        "--grace",
+        "--notice-period",
         "60",
         *command,
         stdout=subprocess.PIPE,

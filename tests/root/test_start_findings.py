@@ -33,7 +33,7 @@ def test_a_finding_is_printed_kept_and_shown(engine: Engine, tmp_path: Path) -> 
     (warning,) = [line for line in engine.ok("ps").err.splitlines() if line.startswith("warning")]
     assert warning.startswith("warning: job odd: ")
     assert "<img src=x>?[31m" in warning
-    engine.ok("report", "--html", "--output", page := tmp_path / "page.html")
+    engine.ok("status-page", "--output", page := tmp_path / "page.html")
     assert "CUDA_VISIBLE_DEVICES=&lt;img src=x&gt;" in page.read_text()
     assert "<img" not in page.read_text()
 

@@ -82,13 +82,13 @@ def test_it_names_what_it_could_not_read(engine, request):
     engine.environment["AWS_EC2_METADATA_DISABLED"] = "true"
     with socket.create_server(("127.0.0.1", 0)) as silent:
         store = f"s3://bucket/x?endpoint=http://127.0.0.1:{silent.getsockname()[1]}"
-        report = engine.ok("report", "--html", "--json", "--repo", store, "--timeout", "1s").json
+        report = engine.ok("status-page", "--json", "--repo", store, "--timeout", "1s").json
     assert report["at_risk"] == ["counter", "torn"]
     text = (engine.folder / "cw-snapshot-report.html").read_text()
     for what in ("repository: no complete answer", "job torn:", "operation odd:", "history of counter:"):
         assert what in text
 
 
-@pytest.mark.parametrize("words", ["", "--html latest", "--html --timeout soon", "latest --timeout 1s"])
+@pytest.mark.parametrize("words", ["report", "status-page latest", "status-page --timeout soon"])
 def test_wrong_usage(engine, words):
-    assert engine.run("report", *words.split()).code == 2
+    assert engine.run(*words.split()).code == 2

@@ -226,7 +226,7 @@ def test_run_wait_gives_the_status_of_the_job(engine: Engine) -> None:
     assert engine.run("run", "--job-id", "c", "--", "sleep", "600").code == 3, "it runs already"
     (job,) = engine.ok("ps", "--json").json["jobs"]
     assert job["labels"] == {"team": "x"}
-    engine.ok("stop", "c", "--grace", "1s")
+    engine.ok("stop", "c", "--kill-after", "1s")
     assert engine.run("wait", "c").code == 143
 
 

@@ -183,7 +183,7 @@ def test_prune_calls_freed_only_what_is(moto: Server, run: Run, locked: bool) ->
     made = Repository.init(store, chunker=SMALL_CHUNKS)
     made.delete_snapshot(take(made, {"mem": [(0, random_pages(10))]}).ref)
     size = sum(made.list_packs().values())
-    prune = ["repo", "prune", "--alone", "--grace", "0", "--repo", url]
+    prune = ["repo", "prune", "--alone", "--free-after", "0", "--repo", url]
     assert ("not freed" in run(*prune, "--dry-run").out) == locked
     done = run(*prune, "--json")
     assert (done.json["freed_bytes"], done.json["versioned_bytes"]) == ((0, size) if locked else (size, 0))

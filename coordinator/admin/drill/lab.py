@@ -76,7 +76,17 @@ def restore_on_lab(
     """
     # Hide the host's own labs and network namespaces from the new lab.
     empty_folders([Path("/run/netns"), Path("/run/cw-snapshot")])
-    arguments = ["lab", "up", "--lab", _LAB, "--nodes", str(len(commit.nodes)), "--nics", "1", "--json"]
+    arguments = [
+        "lab",
+        "up",
+        "--lab",
+        _LAB,
+        "--node-count",
+        str(len(commit.nodes)),
+        "--nic-count",
+        "1",
+        "--json",
+    ]
     command = python_module("cw_snapshot.cli", *arguments)
     lab_up = HelperProcess("lab up", command, stdio=(INHERIT, PIPE, PIPE)).finish()
     if lab_up.returncode:

@@ -305,7 +305,7 @@ class Trainings:
             self.goes_on()
 
     def _kill(self) -> None:
-        self.command("stop", self._job_id, "--grace", "0s", may_fail=True)
+        self.command("stop", self._job_id, "--kill-after", "0s", may_fail=True)
 
     def stop(self) -> None:
         """End the job, and keep the logs of its operations."""

@@ -207,7 +207,7 @@ class RecoveryTries:
             "recover",
             job.id,
             "--json",
-            "--wait",
+            "--proof-timeout",
             f"{job.lease + _PROOF_TIMEOUT:f}",
             *loss.broken_option,
         ]
@@ -215,7 +215,7 @@ class RecoveryTries:
         if loss.gpu_faults and drains_source:
             arguments += ["--drain", str(loss.gpu_faults[0])]
         if spares:
-            arguments += ["--to", ",".join(spares), "--if-idle"]
+            arguments += ["--spares", ",".join(spares), "--if-idle"]
         if job.in_containers and supervisor.rules.spares:
             arguments += ["--spares", ",".join(supervisor.rules.spares)]
         # Unlike a person's command, a policy sets no file aside unless it was told to.

@@ -26,7 +26,7 @@ spec:
         - name: join
           image: localhost/cw-snapshot
           args: [kubernetes-peers, --service=$(NAMESPACE)/agents, --store-namespace=$(NAMESPACE)-store,
-                 --join=$(NODE), --authority=/authority, /run/peers]
+                 --join=$(NODE), --authority-dir=/authority, /run/peers]
           env: &place
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputs
     from cw_snapshot.coordinator.policy.goodput.models import StrategyResult
 
-EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
+_EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
 
 
 class NothingMeasuredError(CwError):
@@ -46,7 +46,7 @@ class NothingMeasuredError(CwError):
 @settings_options("cluster")
 @click.option(
     "--example",
-    type=click.Choice(EXAMPLE_NAMES),
+    type=click.Choice(_EXAMPLE_NAMES),
     help=(
         "Use this built-in set of inputs (default: fleet). The sets other than fleet reproduce published "
         "comparisons."
@@ -72,23 +72,6 @@ def goodput_command(
     cw-snapshot goodput fleet.yaml
     cw-snapshot goodput fleet.yaml --measured 'llama-*'
     """
-    explain_goodput(context, file, example, print_inputs=print_inputs, jobs=measured)
-
-
-def explain_goodput(
-    context: CommandContext,
-    file: Path | None,
-    example: str | None,
-    *,
-    print_inputs: bool,
-    jobs: str | None = None,
-) -> None:
-    """Print what failures would cost a fleet with each way of protecting its jobs (snapshots, migration,
-    their own checkpoints), for the inputs in `file` or the named `example`. With `print_inputs`, print only
-    those inputs.
-
-    :param jobs: a pattern of the jobs whose records replace the example's inputs.
-    """
     from cw_snapshot.coordinator.policy.goodput.examples import EXAMPLES
     from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputs, read_inputs
     from cw_snapshot.coordinator.policy.goodput.models import best_strategies, compare_strategies
@@ -97,8 +80,8 @@ def explain_goodput(
         raise UsageError(what=f"give FILE or --example, not both; FILE can say `example: {example}`")
     example = example or "fleet"
     inputs = read_inputs(file) if file else GoodputInputs(example, EXAMPLES[example])
-    if jobs is not None:
-        inputs = _with_measured(context, inputs, jobs)
+    if measured is not None:
+        inputs = _with_measured(context, inputs, measured)
     inputs_document = {
         "example": inputs.example,
         "inputs": {name: asdict(figure) for name, figure in inputs.values.items()},

@@ -11,7 +11,6 @@ from pathlib import Path
 import click
 
 from cw_snapshot.cli.base.command import command, note
-from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode
 
@@ -26,10 +25,9 @@ _NAMESPACE = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 )
 @click.option("--service", required=True, metavar="NAMESPACE/NAME", help="The Service of the agent pods.")
 @click.option("--join", metavar="NODE", help="Issue this node's certificates, write the file once, and exit.")
-@renamed_option(
+@click.option(
     "--authority-dir",
     "authority",
-    formerly="--authority",
     type=GivenPath(),
     metavar="DIR",
     help="With --join: the folder with the CA's tls.crt and tls.key.",

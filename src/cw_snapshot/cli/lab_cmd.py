@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
-from copy import copy
 from dataclasses import asdict
 
 import click
@@ -18,7 +17,7 @@ from click.core import ParameterSource
 
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, settings_options
 from cw_snapshot.cli.base.groups import CommandGroup
-from cw_snapshot.cli.base.parameters import parse_seconds, renamed_option
+from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.lab_output import fault_text, node_state, print_labs, status_of
 from cw_snapshot.coordinator.host.resource_limits import callers_core_limit
 from cw_snapshot.coordinator.records.directory import require_root
@@ -59,18 +58,16 @@ def lab_command() -> None:
 @command("up", ExitCode.REFUSED, meanings=_MEANINGS)
 @settings_options()
 @_lab_option
-@renamed_option(
+@click.option(
     "--node-count",
     "nodes",
-    formerly="--nodes",
     default=2,
     show_default=True,
     help="The number of nodes: n1, n2, …",
 )
-@renamed_option(
+@click.option(
     "--nic-count",
     "nics",
-    formerly="--nics",
     default=2,
     help="The number of NICs on each node: eth0, eth1, … (default: 2, or 1 with --leaves).",
 )
@@ -410,7 +407,3 @@ for _command in (
     rejoin_command,
 ):
     lab_command.add_command(_command)
-
-_mend = copy(reconnect_command)  # its former name
-_mend.hidden = True
-lab_command.add_command(_mend, "mend")

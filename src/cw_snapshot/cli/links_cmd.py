@@ -7,9 +7,6 @@ The output has three parts:
    connection's *home* is the rail that NCCL chose for it; it is *away* while it does not use that rail.
 2. The *straggler*: the rank, node or link that the job waits for.
 3. The verdict of the probes that agents send each other after `network probe --always`.
-
-The hidden options are former spellings: --test of `network test`, and --plugin and --profiler of `network
-plugin-path`.
 """
 
 from __future__ import annotations
@@ -19,16 +16,14 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
-from click.core import ParameterSource
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.cli.base.parameters import UsuallyRequired, parse_seconds
+from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.streams import nobody_reads
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
-from cw_snapshot.cli.network_cmd import link_test_options, print_plugin_path, run_network_test
 from cw_snapshot.cli.network_probe_cmd import verdict_lines
 from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler, unknown
 from cw_snapshot.coordinator.node.monitoring import nic_usage
@@ -59,8 +54,6 @@ _RAIL_HEADS = (
     "SWITCHES",
     "LAST EVENT",
 )
-_JOB_OPTIONS = ("watch", "last")
-_TEST_OPTIONS = ("nodes", "nics", "within", "factor")
 
 
 @command(
@@ -72,7 +65,6 @@ _TEST_OPTIONS = ("nodes", "nics", "within", "factor")
         ExitCode.ABORTED: "an agent does not answer in time",
         ExitCode.NOT_FOUND: "no such job or node",
     },
-    hidden_codes=(ExitCode.REFUSED, ExitCode.WARNINGS, ExitCode.FAILURES),
 )
 @settings_options("cluster")
 @click.option("--watch", "-w", is_flag=True, help="Refresh every second until interrupted.")
@@ -83,21 +75,8 @@ _TEST_OPTIONS = ("nodes", "nics", "within", "factor")
     default="60s",
     help="How far to look back for a slow rank, node or link (default: 60s).",
 )
-@click.option("--plugin", is_flag=True, hidden=True)
-@click.option("--profiler", is_flag=True, hidden=True)
-@click.option("--test", is_flag=True, hidden=True)
-@link_test_options(hidden=True)
-@click.argument("job", cls=UsuallyRequired, required=False)
-def links_command(
-    context: CommandContext,
-    watch: bool,
-    last: float,
-    plugin: bool,
-    profiler: bool,
-    test: bool,
-    job: str | None,
-    **test_options: Any,
-) -> int:
+@click.argument("job")
+def links_command(context: CommandContext, watch: bool, last: float, job: str) -> None:
     """Show the network links of JOB, and the rank, node or link that slows the job down.
 
     JOB must use cw-snapshot's net plugin for NCCL, its profiler plugin, or both (docs/guides/fabric.md).
@@ -106,34 +85,6 @@ def links_command(
 
     \b
     cw-snapshot links llama --watch
-    """
-    chosen_modes = [plugin or job is not None, profiler, test]
-    if not any(chosen_modes):
-        raise UsageError(what="name a job. To test links without one, use `cw-snapshot network test`")
-    if sum(chosen_modes) > 1:
-        raise UsageError(what="give only one of JOB, --test, --plugin and --profiler")
-    if test:
-        _refuse_options(_JOB_OPTIONS, only_with="JOB")
-        return run_network_test(context, **test_options)
-    _refuse_options(_TEST_OPTIONS, only_with="`network test`")
-    if plugin or job is None:
-        print_plugin_path(context, profiler=profiler)
-    else:
-        _show(context, job, watch, last)
-    return 0
-
-
-def _refuse_options(names: tuple[str, ...], *, only_with: str) -> None:
-    """Refuse a command line with any of these options, which belong to another form of the command."""
-    for name in names:
-        if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise UsageError(what=f"--{name} goes only with {only_with}")
-
-
-def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
-    """Print the three parts once, or with `watch` every second.
-
-    :param last: how many seconds the straggler and the probes' verdict look back.
     """
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")

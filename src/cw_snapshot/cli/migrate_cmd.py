@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.cli.base.nodes_option import NodeNames, all_nodes
+from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
-from cw_snapshot.cli.settle_cmd import nodes_of, settle_migration
+from cw_snapshot.cli.settle_cmd import nodes_of
 from cw_snapshot.coordinator.schedulers.node_lines import merge_findings, merge_lines
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.findings import label, refusals
@@ -81,8 +81,6 @@ if TYPE_CHECKING:
 @click.option(
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that the job has left."
 )
-@click.option("--settle", is_flag=True, hidden=True)  # the former spelling of `settle`, with its option
-@click.option("--assume-dead", multiple=True, callback=all_nodes, hidden=True)
 @click.argument("job")
 def migrate_command(
     context: CommandContext,
@@ -96,8 +94,6 @@ def migrate_command(
     gpu: bool,
     live_gpu: bool,
     drain: str | None,
-    settle: bool,
-    assume_dead: tuple[str, ...],
     job: str,
 ) -> None:
     """Migrate all ranks of JOB off some nodes. The job continues at the same step after a short pause.
@@ -112,20 +108,12 @@ def migrate_command(
     cw-snapshot migrate llama --from n2 --to n5 --plan
     cw-snapshot migrate llama --from n2
     """
-    if or_restart or drain:
-        _refuse_with_restart(settle=settle, plan=plan)
+    if plan and (or_restart or drain):
+        raise UsageError(what="--or-restart and --drain don't go with --plan")
     if live_gpu and not or_restart:
         raise UsageError(
             what="--live-gpu needs --or-restart; without that, a job on GPUs migrates live anyway"
         )
-    if settle:
-        describes_new_migration = sources or destinations or plan
-        if describes_new_migration:
-            raise UsageError(what="--settle finishes the last migration; omit --from, --to and --plan")
-        settle_migration(context, job, assume_dead)
-        return
-    if assume_dead:
-        raise UsageError(what="--assume-dead is an option of `settle`. To replace a dead node, use `recover`")
     if not sources:
         raise UsageError(what="name the node to leave with --from NODE")
 
@@ -201,11 +189,6 @@ def _note_remarks(report: MigrationReport) -> None:
         note(printable(line))
     for line in merge_lines(report.notes):
         note(printable(f"note: {line}"))
-
-
-def _refuse_with_restart(*, settle: bool, plan: bool) -> None:
-    if settle or plan:
-        raise UsageError(what=f"--or-restart and --drain don't go with {'--settle' if settle else '--plan'}")
 
 
 def _joined(lists: tuple[list[str], ...]) -> list[str]:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -35,40 +33,6 @@ _MEANINGS = {
 }
 
 
-def link_test_options(*, hidden: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Add the options of a link test. `links --test`, the former spelling, has them hidden."""
-    option = partial(click.option, hidden=hidden)
-    options = (
-        option("--nodes", type=NodeNames(), help="The nodes to test; at least two."),
-        option(
-            "--nics",
-            metavar="NAMES",
-            default=NICS,
-            help=f"The NICs to test, in NCCL's syntax (default: {NICS}).",
-        ),
-        option(
-            "--within",
-            type=parse_seconds,
-            metavar="DURATION",
-            default="60s",
-            help="The time limit for the test (default: 60s).",
-        ),
-        option(
-            "--factor",
-            metavar="N",
-            default=2.0,
-            help="Report links that are N times slower than the others (default: 2).",
-        ),
-    )
-
-    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
-        for add in reversed(options):
-            function = add(function)
-        return function
-
-    return decorate
-
-
 @click.group("network", cls=CommandGroup)
 def network_command() -> None:
     """Probe the network for faulty links, test bandwidth, disable NICs, and locate the plugins for NCCL.
@@ -79,8 +43,26 @@ def network_command() -> None:
 
 @command("test", *_MEANINGS, meanings=_MEANINGS)
 @settings_options("cluster")
-@link_test_options(hidden=False)
-def test_command(context: CommandContext, **options: Any) -> int:
+@click.option("--nodes", type=NodeNames(), help="The nodes to test; at least two.")
+@click.option(
+    "--nics", metavar="NAMES", default=NICS, help=f"The NICs to test, in NCCL's syntax (default: {NICS})."
+)
+@click.option(
+    "--within",
+    type=parse_seconds,
+    metavar="DURATION",
+    default="60s",
+    help="The time limit for the test (default: 60s).",
+)
+@click.option(
+    "--factor",
+    metavar="N",
+    default=2.0,
+    help="Report links that are N times slower than the others (default: 2).",
+)
+def test_command(
+    context: CommandContext, nodes: list[str] | None, nics: str, within: float, factor: float
+) -> int:
     """Send traffic between all pairs of NICs, and report slow and dead links.
 
     The test needs only the agents. It saturates the links, so run it before a job starts.
@@ -88,7 +70,17 @@ def test_command(context: CommandContext, **options: Any) -> int:
     \b
     cw-snapshot network test --nodes n1,n2,n3
     """
-    return run_network_test(context, **options)
+    from cw_snapshot.coordinator.diagnostics.links.bandwidth import run_link_test
+
+    if nodes is None or len(nodes) < 2:
+        raise UsageError(what="a link test needs at least two nodes: give --nodes A,B")
+    if not factor > 1:
+        raise UsageError(what="--factor must be more than 1")
+    report = run_link_test(context.cluster(), nodes, nics, within, factor, note)
+    for message in merge_lines(report.notes):
+        note(message)
+    context.emit("links-test", report.to_json(), lambda: _print(report))
+    return int(report.exit_code)
 
 
 @command("plugin-path")
@@ -108,18 +100,6 @@ def plugin_path_command(context: CommandContext, profiler: bool, rccl: bool) -> 
     """
     if profiler and rccl:
         raise UsageError(what="give one of --profiler and --rccl")
-    print_plugin_path(context, profiler=profiler, rccl=rccl)
-
-
-network_command.add_command(test_command)
-network_command.add_command(probe_command)
-network_command.add_command(audit_command)
-network_command.add_command(disable_command)
-network_command.add_command(enable_command)
-network_command.add_command(plugin_path_command)
-
-
-def print_plugin_path(context: CommandContext, *, profiler: bool, rccl: bool = False) -> None:
     if profiler:
         path = str(profiler_plugin())
     elif rccl:
@@ -129,21 +109,12 @@ def print_plugin_path(context: CommandContext, *, profiler: bool, rccl: bool = F
     context.answer("links-plugin", {"path": path}, lambda: click.echo(path))
 
 
-def run_network_test(
-    context: CommandContext, nodes: list[str] | None, nics: str, within: float, factor: float
-) -> int:
-    """Test the links between `nodes`, print the report, and return the exit status."""
-    from cw_snapshot.coordinator.diagnostics.links.bandwidth import run_link_test
-
-    if nodes is None or len(nodes) < 2:
-        raise UsageError(what="a link test needs at least two nodes: give --nodes A,B")
-    if not factor > 1:
-        raise UsageError(what="--factor must be more than 1")
-    report = run_link_test(context.cluster(), nodes, nics, within, factor, note)
-    for message in merge_lines(report.notes):
-        note(message)
-    context.emit("links-test", report.to_json(), lambda: _print(report))
-    return int(report.exit_code)
+network_command.add_command(test_command)
+network_command.add_command(probe_command)
+network_command.add_command(audit_command)
+network_command.add_command(disable_command)
+network_command.add_command(enable_command)
+network_command.add_command(plugin_path_command)
 
 
 def _print(report: LinkTestReport) -> None:

@@ -11,10 +11,8 @@ from typing import TYPE_CHECKING
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
-from cw_snapshot.cli.base.parameters import UsuallyRequired
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
-from cw_snapshot.cli.goodput_cmd import EXAMPLE_NAMES, explain_goodput
 from cw_snapshot.errors import ExitCode, UsageError
 
 _TIMEOUT = timedelta(seconds=30)
@@ -39,20 +37,8 @@ if TYPE_CHECKING:
     metavar="FILE",
     help="Also plot the cost of each interval, as png, svg or pdf. Needs matplotlib.",
 )
-@click.option("--goodput", is_flag=True, hidden=True)  # the former spelling of `goodput`, with its options
-@click.option("--example", type=click.Choice(EXAMPLE_NAMES), hidden=True)
-@click.option("--print-inputs", is_flag=True, hidden=True)
-@click.argument("file", cls=UsuallyRequired, type=GivenPath(), required=False)
-def explain_command(
-    context: CommandContext,
-    *,
-    only: str | None,
-    picture: Path | None,
-    goodput: bool,
-    example: str | None,
-    print_inputs: bool,
-    file: Path | None,
-) -> None:
+@click.argument("file", type=GivenPath())
+def explain_command(context: CommandContext, *, only: str | None, picture: Path | None, file: Path) -> None:
     """Show each running job's policy, its next ten runs, the interval that `optimal` chose and why, and which
     snapshots retention would keep or delete now.
 
@@ -65,17 +51,8 @@ def explain_command(
     \b
     cw-snapshot policy explain /etc/cw-snapshot/policy.yaml --job llama
     """
-    if goodput:
-        if only is not None or picture is not None:
-            raise UsageError(what="--goodput can't be combined with --job or --plot")
-        explain_goodput(context, file, example, print_inputs=print_inputs)
-    elif example or print_inputs:
-        raise UsageError(what="--example and --print-inputs are options of `cw-snapshot goodput`")
-    elif file is None:
-        raise UsageError(what="name the policy FILE")
-    else:
-        _explain(context, only, picture, file)
-        _warn_of_witnesses(context, only)
+    _explain(context, only, picture, file)
+    _warn_of_witnesses(context, only)
 
 
 def _explanations(

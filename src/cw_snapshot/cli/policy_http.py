@@ -70,7 +70,7 @@ class _PageCache:
 
     def _make(self) -> bytes | None:
         try:
-            command = [*CLI_ARGV, "report", "--html", "--output", "-"]
+            command = [*CLI_ARGV, "status-page", "--output", "-"]
             environment = os.environ | json.loads(self.settings)
             report = HelperProcess("report", command, stdio=(PIPE, PIPE, PIPE), env=environment)
             completed = report.finish(seconds=_RENDER_TIMEOUT)

@@ -1,7 +1,7 @@
 """Serving the status page and the metrics for the policy runner.
 
 The server is a niced process of its own, so clients use none of the runner's descriptors, threads or time. It
-gets each page from `report --html`. The runner writes JSON lines to the server's stdin: an object with its
+gets each page from `status-page`. The runner writes JSON lines to the server's stdin: an object with its
 settings for each reload, and a list of metrics for each poll. When that pipe closes, the server exits.
 
 `PageServer` runs in the policy runner. The server's process starts at `main`, and runs `policy_http.py`.

@@ -10,7 +10,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, note, settings_options
 from cw_snapshot.cli.base.nodes_option import NodeNames, all_nodes
-from cw_snapshot.cli.base.parameters import plan_option, renamed_option
+from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.coordinator.config.settings import parse_duration
@@ -52,10 +52,9 @@ _STATES = {
     },
 )
 @settings_options("repository", "trust", "cluster")
-@renamed_option(
+@click.option(
     "--spares",
     "spares",
-    formerly="--to",
     type=NodeNames(),
     metavar="A,B",
     help="Spares to choose from. Default: ask the scheduler.",
@@ -79,10 +78,9 @@ _STATES = {
 @click.option(
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that were replaced."
 )
-@renamed_option(
+@click.option(
     "--proof-timeout",
     "wait",
-    formerly="--wait",
     default="5m",
     show_default=True,
     metavar="DURATION",

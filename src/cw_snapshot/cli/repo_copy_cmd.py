@@ -17,7 +17,6 @@ from cw_snapshot.cli.base.command import (
     warn,
     warn_if_no_conditional_writes,
 )
-from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.progress import TerminalProgress
@@ -188,10 +187,9 @@ class _CopyRun:
 
 @command("copy", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads", "limit_memory")
-@renamed_option(
+@click.option(
     "--to-repo",
     "to",
-    formerly="--to",
     metavar="URL",
     required=True,
     help="The target repository; create it with `repo init`.",

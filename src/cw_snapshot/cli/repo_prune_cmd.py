@@ -16,7 +16,6 @@ import click
 from click.core import ParameterSource
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
-from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.cli.repo_prune_output import note_problems, print_prune, prune_document
 from cw_snapshot.cli.verify_cmd import parse_share
 from cw_snapshot.coordinator.config.settings import parse_age, parse_duration
@@ -89,10 +88,9 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
 @click.option("--time-zone", metavar="ZONE", default="UTC", help="Time zone for the rules (default: UTC).")
 @click.option("--job", metavar="JOB", help="Apply the rules to this job only (default: each job).")
 @click.option("--dry-run", "--plan", "dry_run", is_flag=True, help="Only show what would be done.")
-@renamed_option(
+@click.option(
     "--free-after",
     "grace",
-    formerly="--grace",
     metavar="DURATION",
     default="24h",
     help="Time between marking unused data for deletion and freeing it (default: 24h).",

@@ -7,9 +7,8 @@ import sys
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.cli.base.parameters import UsuallyRequired
 from cw_snapshot.cli.base.tables import size_text
-from cw_snapshot.cli.status_page_cmd import output_file, write_status_page
+from cw_snapshot.cli.status_page_cmd import output_file
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.operation_records import find_operation
 from cw_snapshot.errors import ExitCode, UsageError
@@ -27,17 +26,8 @@ from cw_snapshot.errors import ExitCode, UsageError
 @settings_options("repository")
 @click.option("--output", metavar="FILE|-", help="File, folder, or - for stdout (default: this folder).")
 @click.option("--force", is_flag=True, help="Replace the file if it exists.")
-@click.option("--html", is_flag=True, hidden=True)  # the former spelling of `status-page`, with its option
-@click.option("--timeout", hidden=True)
-@click.argument("operation", cls=UsuallyRequired, metavar="OP", required=False)
-def report_command(
-    context: CommandContext,
-    output: str | None,
-    force: bool,
-    html: bool,
-    timeout: str | None,
-    operation: str | None,
-) -> None:
+@click.argument("operation", metavar="OP")
+def report_command(context: CommandContext, output: str | None, force: bool, operation: str) -> None:
     """Bundle the diagnostics of a snapshot or restore operation for a bug report:
     cw-snapshot-report-OP.tar.gz.
 
@@ -48,16 +38,6 @@ def report_command(
     """
     from cw_snapshot.coordinator.admin.status.report_bundle import make_report, write_report
 
-    if html and operation is not None:
-        raise UsageError(what="--html shows all jobs and takes no OP; --output names the file")
-    if not html and operation is None:
-        raise click.UsageError("Missing argument 'OP'.", click.get_current_context())
-    if not html and timeout is not None:
-        raise UsageError(what="--timeout is an option of `cw-snapshot status-page`")
-    # After the checks above, OP is missing only with --html.
-    if operation is None:
-        write_status_page(context, output, timeout, force=force)
-        return
     context.prepare_state_dir()
     if output == "-" and context.json:
         raise UsageError(what="--output - and --json both need stdout; give only one")

@@ -49,14 +49,12 @@ class OwnerHasRunningJobsError(CwError):
     help="Delete all snapshots of a user (NAME or uid:NUMBER), or of kubernetes:NAMESPACE.",
 )
 @click.option("--dry-run", is_flag=True, help="Only list what would be deleted.")
-@click.option("--job", "jobs", multiple=True, hidden=True)  # the former spelling of `rm-job`
 @click.argument("snapshots", nargs=-1, metavar="SNAP...")
 def rm_command(
     context: CommandContext,
     force: bool,
     owner: str | None,
     dry_run: bool,
-    jobs: tuple[str, ...],
     snapshots: tuple[str, ...],
 ) -> None:
     """Delete snapshots. SNAP is an id, a unique prefix of one, a name, latest:JOB, or NAME:LABEL.
@@ -68,12 +66,10 @@ def rm_command(
     cw-snapshot rm 20261130T160742Z-1a2b3c4d
     cw-snapshot rm --owner uid:1234 --dry-run
     """
-    _check_choice(snapshots, owner, jobs, has_options=force or dry_run)
-    if jobs:
-        from cw_snapshot.cli.rm_job_cmd import remove_jobs
-
-        remove_jobs(context, jobs)
-        return
+    if owner is not None and snapshots:
+        raise UsageError(what="give either --owner or the snapshots to delete")
+    if owner is None and not snapshots:
+        raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
     from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.pins import holding_off_pins, list_pins, unpin
 
@@ -110,17 +106,6 @@ def rm_command(
     context.emit(
         "rm", {"deleted": deleted}, lambda: click.echo("\n".join(f"deleted {name}" for name in deleted))
     )
-
-
-def _check_choice(
-    snapshots: tuple[str, ...], owner: str | None, jobs: tuple[str, ...], *, has_options: bool
-) -> None:
-    if owner is not None and (snapshots or jobs):
-        raise UsageError(what="give either --owner or the snapshots to delete")
-    deletes_snapshots = (snapshots or owner is not None) and not jobs
-    removes_jobs = jobs and not snapshots and not has_options
-    if not (deletes_snapshots or removes_jobs):
-        raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
 
 
 def _of_owner(repository: Repository, name: str) -> list[SnapshotRef]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options, warn
@@ -38,10 +36,6 @@ def rm_job_command(context: CommandContext, jobs: tuple[str, ...]) -> None:
     \b
     cw-snapshot rm-job llama
     """
-    remove_jobs(context, jobs)
-
-
-def remove_jobs(context: CommandContext, jobs: Sequence[str]) -> None:
     store = context.store()
     state_dir = context.settings.state_dir
     uid = caller_context.ordinary_uid()

@@ -62,39 +62,6 @@ def settle_command(context: CommandContext, assume_dead: tuple[str, ...], job: s
     \b
     cw-snapshot settle llama
     """
-    settle_migration(context, job, assume_dead)
-
-
-def nodes_of(context: CommandContext, job: str) -> list[str]:
-    """Return the nodes of a job that can be migrated; an empty list for what may be a job of one container.
-
-    :raises CwError: there is no such job, or it does not run on a cluster.
-    """
-    if _may_be_container_job(context, job):
-        return []
-    nodes = find_job(job, context.job_environment()).current_nodes()
-    if nodes is None:
-        raise UsageError(what=f"job {job} was started without --nodes; only jobs on a cluster can migrate")
-    return nodes
-
-
-def _may_be_container_job(context: CommandContext, job: str) -> bool:
-    """Return whether this may be a job of one container, which only its own node knows."""
-    store = context.store()
-    if store.knows(job) and not store.find(job).record.standby:
-        return False  # it was started on this machine, and not by a container's standby
-    if not context.settings.cluster:
-        return False  # there is no node that could know it
-    has_cluster_record = bool(store.on_nodes(job))
-    return not has_cluster_record
-
-
-def _require_cluster_job(context: CommandContext, job: str) -> None:
-    """Raise a `CwError` if the job is unknown, or does not run on a cluster."""
-    nodes_of(context, job)
-
-
-def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, ...]) -> None:
     from cw_snapshot.coordinator.cluster.interrupted_migration import settle
     from cw_snapshot.coordinator.operations.migration.commit import refuse_if_waiting
 
@@ -124,3 +91,32 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
     context.emit(
         "migrate-settle", {"job": job, "verdict": verdict, "nodes": record.nodes}, lambda: click.echo(text)
     )
+
+
+def nodes_of(context: CommandContext, job: str) -> list[str]:
+    """Return the nodes of a job that can be migrated; an empty list for what may be a job of one container.
+
+    :raises CwError: there is no such job, or it does not run on a cluster.
+    """
+    if _may_be_container_job(context, job):
+        return []
+    nodes = find_job(job, context.job_environment()).current_nodes()
+    if nodes is None:
+        raise UsageError(what=f"job {job} was started without --nodes; only jobs on a cluster can migrate")
+    return nodes
+
+
+def _may_be_container_job(context: CommandContext, job: str) -> bool:
+    """Return whether this may be a job of one container, which only its own node knows."""
+    store = context.store()
+    if store.knows(job) and not store.find(job).record.standby:
+        return False  # it was started on this machine, and not by a container's standby
+    if not context.settings.cluster:
+        return False  # there is no node that could know it
+    has_cluster_record = bool(store.on_nodes(job))
+    return not has_cluster_record
+
+
+def _require_cluster_job(context: CommandContext, job: str) -> None:
+    """Raise a `CwError` if the job is unknown, or does not run on a cluster."""
+    nodes_of(context, job)

@@ -40,7 +40,30 @@ def status_page_command(
     The page and stderr list anything that could not be read; the exit status is still 0. `policy run --page`
     serves the same page.
     """
-    write_status_page(context, output, timeout, force=force)
+    from cw_snapshot.cli.status_page.page import render
+    from cw_snapshot.coordinator.admin.status.overview import read_overview
+    from cw_snapshot.coordinator.admin.status.report_bundle import write_private
+    from cw_snapshot.coordinator.admin.status.risk import RiskLevel
+
+    context.prepare_state_dir()
+    if output == "-" and context.json:
+        raise UsageError(what="--output - and --json both need stdout; give only one")
+    limit = parse_timeout(timeout)
+    target = output_file(output, "cw-snapshot-report.html", force=force)
+    overview = read_overview(context.settings, limit)
+    for problem in overview.unread:
+        warn(problem)
+    if target is None:
+        sys.stdout.buffer.write(render(overview))
+        return
+    size = write_private(render(overview), target, force=force)
+    at_risk = [risk.job.id for risk in overview.jobs if risk.level is RiskLevel.RISK]
+    context.emit(
+        "report-html",
+        {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": overview.unread}
+        | {"down": [asdict(outage) for outage in overview.outages]},
+        lambda: click.echo(f"{target}  [{size_text(size)}, readable only by root]"),
+    )
 
 
 def parse_timeout(timeout: str | None) -> timedelta:
@@ -82,32 +105,3 @@ def page_file(output: str | None, name: str, *, force: bool) -> Path | None:
     if not (page and page.parent.is_dir()):
         raise UsageError(what=f"--output must name a file in a folder that exists, not {output}")
     return page
-
-
-def write_status_page(
-    context: CommandContext, output: str | None, timeout: str | None, *, force: bool
-) -> None:
-    from cw_snapshot.cli.status_page.page import render
-    from cw_snapshot.coordinator.admin.status.overview import read_overview
-    from cw_snapshot.coordinator.admin.status.report_bundle import write_private
-    from cw_snapshot.coordinator.admin.status.risk import RiskLevel
-
-    context.prepare_state_dir()
-    if output == "-" and context.json:
-        raise UsageError(what="--output - and --json both need stdout; give only one")
-    limit = parse_timeout(timeout)
-    target = output_file(output, "cw-snapshot-report.html", force=force)
-    overview = read_overview(context.settings, limit)
-    for problem in overview.unread:
-        warn(problem)
-    if target is None:
-        sys.stdout.buffer.write(render(overview))
-        return
-    size = write_private(render(overview), target, force=force)
-    at_risk = [risk.job.id for risk in overview.jobs if risk.level is RiskLevel.RISK]
-    context.emit(
-        "report-html",
-        {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": overview.unread}
-        | {"down": [asdict(outage) for outage in overview.outages]},
-        lambda: click.echo(f"{target}  [{size_text(size)}, readable only by root]"),
-    )

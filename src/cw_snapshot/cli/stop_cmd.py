@@ -6,7 +6,6 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.nodes_option import all_nodes
-from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job_to_stop
 from cw_snapshot.coordinator.protocol import deadlines
@@ -29,10 +28,9 @@ from cw_snapshot.errors import ExitCode, UsageError
     },
 )
 @settings_options("cluster")
-@renamed_option(
+@click.option(
     "--kill-after",
     "grace",
-    formerly="--grace",
     metavar="DURATION",
     help="Time between SIGTERM and SIGKILL (default: 10s).",
 )

@@ -182,7 +182,9 @@ def test_what_reveals_copies_or_changes_leaves_lines(
     assert ends("repo", "key", "add", "--new-key-file", str(keys[1]), *there) == [("key-add", None)]
     assert ends("repo", "key", "remove", trail(state)[-1]["key"], *there) == [("key-remove", None)]
     assert trail(state)[-1]["outcome"] == "ok"
-    assert ends("repo", "copy", "best", "--to", other, "--to-key-file", str(keys[0])) == [("copy", snapshot)]
+    assert ends("repo", "copy", "best", "--to-repo", other, "--to-key-file", str(keys[0])) == [
+        ("copy", snapshot)
+    ]
     assert (trail(state)[-1]["repository"], trail(state)[-1]["to"]) == (str(repository), other)
     assert ends("repo", "export", "best", str(tmp_path / "images")) == [("export", snapshot)]
     assert ends("pin", "best") + ends("unpin", "best") == [("pin", snapshot), ("unpin", snapshot)]
@@ -196,5 +198,5 @@ def test_what_reveals_copies_or_changes_leaves_lines(
         pass
     assert ends("report", "latest", "--output", str(tmp_path)) == [("report", None)]
     assert ends("abort", "latest") == [("abort", None)]
-    assert ends("settle", "llama") == ends("migrate", "llama", "--settle") == [("settle", None)]
+    assert ends("settle", "llama") == [("settle", None)]
     assert "made-up" not in (state / "audit.jsonl").read_text()

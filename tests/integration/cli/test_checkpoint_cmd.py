@@ -108,7 +108,7 @@ def test_every_command_takes_a_label(run: Run, ids: list[str], repository: Path,
     assert run("pin", "run:step-1", "--json").json["pinned"] == [f"run/{ids[2]}"]
     assert ids[2] in run("unpin", "run:step-1").out
     run("repo", "init", "--repo", other := str(tmp_path / "other"))
-    assert run("repo", "copy", "run:epoch=0:a/b", "--to", other).code == 0
+    assert run("repo", "copy", "run:epoch=0:a/b", "--to-repo", other).code == 0
     assert Series(other, "run", None).ids() == [ids[1]]
     repeated = run("rm", "run:step-1")
     assert repeated.code == 2 and ids[0] in repeated.err and ids[2] in repeated.err

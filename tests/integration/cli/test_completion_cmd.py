@@ -50,7 +50,7 @@ def test_what_is_offered(snapshot: str, tmp_path: Path, monkeypatch: pytest.Monk
         "rm a b l": ["latest:llama"],
         "repo export a ": ["FILES"],
         "run -- python --j": ["FILES"],
-        "lab up --nodes ": [],
+        "lab up --node-count ": [],
         "rm-job done ": ["done", "llama"],
         "network ": ["test", "probe", "audit", "disable", "enable", "plugin-path"],
         "recover j --cluster /nowhere --spares ": [],

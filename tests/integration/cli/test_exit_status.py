@@ -21,7 +21,7 @@ ON_REPOSITORIES = (
     ("rm", "x"),
     ("pin", "x"),
     ("unpin", "x"),
-    ("repo", "copy", "--to", "/other", "x"),
+    ("repo", "copy", "--to-repo", "/other", "x"),
     ("repo", "diff", "x", "y"),
     ("repo", "export", "x", "/other"),
     ("repo", "key", "list"),
@@ -48,7 +48,7 @@ ON_LABS = (
     ("lab", "down"),
     ("lab", "status", "--lab", "x"),
     ("lab", "cut", "n1", "eth0"),
-    ("lab", "mend", "n1", "eth0"),
+    ("lab", "reconnect", "n1", "eth0"),
 )
 
 

@@ -28,18 +28,18 @@ def test_a_lab_that_goes_down_meanwhile(run: Run, monkeypatch: pytest.MonkeyPatc
 def test_up_status_cut_exec_down(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     name = f"test{os.getpid()}cli"
     try:
-        made = run("lab", "up", "--lab", name, "--nodes", "2", "--nics", "1", "--json").json
+        made = run("lab", "up", "--lab", name, "--node-count", "2", "--nic-count", "1", "--json").json
         assert made["schema"] == "cw-snapshot/lab-up/1"
         assert made["made"]
         assert [node["node"] for node in made["nodes"]] == ["n1", "n2"]
-        printed = run("lab", "up", "--lab", name, "--nodes", "2", "--nics", "1").out
+        printed = run("lab", "up", "--lab", name, "--node-count", "2", "--nic-count", "1").out
         assert f"export CW_SNAPSHOT_CLUSTER={made['cluster_file']}\n" in printed
         monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", made["cluster_file"])
         assert run("lab", "cut", "n1", "eth0").out == "n1 eth0: cut\n"
         status = run("lab", "status", "--lab", name, "--json").json["labs"][0]
         assert [node["nics"][0]["link"] for node in status["nodes"]] == ["cut", "up"]
         assert "cut" in run("lab", "status").out
-        assert run("lab", "mend", "--lab", name, "n1", "eth0").out == "n1 eth0: up\n"
+        assert run("lab", "reconnect", "--lab", name, "n1", "eth0").out == "n1 eth0: up\n"
         words = [
             sys.executable,
             "-m",
@@ -63,7 +63,14 @@ def test_up_status_cut_exec_down(run: Run, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize(
-    "words", [("--lab", "../x"), ("--nodes", "0"), ("--nodes", "201"), ("--nics", "0"), ("--nics", "17")]
+    "words",
+    [
+        ("--lab", "../x"),
+        ("--node-count", "0"),
+        ("--node-count", "201"),
+        ("--nic-count", "0"),
+        ("--nic-count", "17"),
+    ],
 )
 def test_what_can_not_be(run: Run, words: tuple[str, str]) -> None:
     assert run("lab", "up", *words).code == 2

@@ -19,15 +19,15 @@ from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE,
 from tests.support.cli.fixtures import Run
 
 
-def test_only_the_option_removes_a_job(run: Run, ended_job: JobRecord, snapshot: str, state: Path) -> None:
+def test_only_rm_job_removes_a_job(run: Run, ended_job: JobRecord, snapshot: str, state: Path) -> None:
     mistaken = run("rm", "done")
     assert mistaken.code == 6 and "rm-job done" in mistaken.err
-    assert run("rm").code == run("rm", "best", "--job", "done").code == run("rm", "--job", "..").code == 2
-    assert run("rm", "--job", "done", "--job", "llama").code == 6
+    assert run("rm").code == run("rm-job", "..").code == 2
+    assert run("rm-job", "done", "llama").code == 6
     with job_lock(JobStore(state).lock_path("done"), "done"):
-        assert run("rm", "--job", "done").code == 3
+        assert run("rm-job", "done").code == 3
     assert Path(ended_job.log).exists()
-    assert run("rm", "--job", "done").code == 0
+    assert run("rm-job", "done").code == 0
     assert not list((state / "jobs").iterdir())
     assert snapshot in run("list").out
 
@@ -80,7 +80,7 @@ def test_the_audit_trail_says_whether_an_expiry_removed_the_job(ended_job, state
 @pytest.mark.parametrize("name", [PREPARED_FILE, FOOTPRINT_FILE])
 def test_what_a_move_has_left_stays(run: Run, ended_job: JobRecord, state: Path, name: str) -> None:
     (left := JobStore(state).folder("done") / name).write_text("{}")
-    refused = run("rm", "--job", "done")
+    refused = run("rm-job", "done")
     assert refused.code == 3 and "settle" in refused.err
     list(removal.expire(Settings(state), time.time() + 60))
     assert left.exists() and Path(ended_job.log).exists()

@@ -105,7 +105,7 @@ class Ward:
         if self.job.owner and words[0] == "recover":
             spares = [one.node for one in self.standbys]
         else:
-            spares = words[words.index("--to") + 1].split(",")
+            spares = words[words.index("--spares" if words[0] == "recover" else "--to") + 1].split(",")
         assert not set(spares) & (self.sick | self.dead)
         if self.result != "busy":
             self.commands.append((self.time, words))

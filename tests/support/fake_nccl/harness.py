@@ -174,7 +174,7 @@ class NcclJob:
     def restore(self, *options: str) -> list[int]:
         """Replace what is left of the job by its last snapshot. Returns each rank's first step."""
         if self.processes():
-            self.engine.run("stop", JOB, "--grace", "0s")
+            self.engine.run("stop", JOB, "--kill-after", "0s")
         self.is_gone()
         assert not [line for line in self.log() if line.startswith("wrong")]
         self._old = {path: len(lines) for path, lines in self._read().items()}

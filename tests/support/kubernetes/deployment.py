@@ -130,7 +130,7 @@ def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
     pod = agents_mounts(str(repository))
     if not store:
         peers = ["kubernetes-peers", "--service=$(NAMESPACE)/agents", "/run/peers"]
-        pod["initContainers"][0]["args"] = [*peers, "--join=$(NODE)", "--authority=/authority"]
+        pod["initContainers"][0]["args"] = [*peers, "--join=$(NODE)", "--authority-dir=/authority"]
         pod["containers"][2]["args"] = peers
     ours = {"namespace": "cw-snapshot"}
     patch = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "agent", **ours}}

@@ -162,7 +162,7 @@ class Faulty(Cluster):
             return
         if done.returncode == 4 and json.loads(done.stdout)["code"] == "restore-unsure":
             assert NODE in done.stdout
-            self.engine.ok("stop", "train", "--grace", "0s")
+            self.engine.ok("stop", "train", "--kill-after", "0s")
         eventually(f"{row}: nothing is alive: {self.ranks()}", lambda: not self.ranks(), 30)
 
     def snapshots(self) -> int:

@@ -68,7 +68,7 @@ class Talk:
         return snapshot
 
     def kill(self) -> None:
-        self.engine.ok("stop", "talk", "--grace", "0s")
+        self.engine.ok("stop", "talk", "--kill-after", "0s")
 
     def restore(self, snapshot: str, nodes: str) -> None:
         self.engine.ok("restore", snapshot, "--nodes", nodes)

@@ -1,4 +1,4 @@
-"""`policy explain --goodput`, against published results and closed formulas."""
+"""`goodput`, against published results and closed formulas."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.recovery.reports import RecoverReport
 from cw_snapshot.coordinator.recovery.same_step import SameStepReport
 from tests.support.cli.fixtures import Run
 
-GOODPUT = ("policy", "explain", "--goodput")
+GOODPUT = ("goodput",)
 MIX = "checkpoints+migration"
 ONLY_CHECKPOINTS = {"example": "gold", "migration_share": "0%"}
 Ask = Callable[..., Any]
@@ -283,9 +283,8 @@ def test_bad_inputs_are_explained(run: Run, tmp_path: Path, text: str, message: 
     assert message in done.err
 
 
-@pytest.mark.parametrize("words", ["", "--print-inputs", "--goodput --job a", "--goodput --example gold f"])
-def test_options_that_do_not_fit_are_refused(run: Run, words: str) -> None:
-    assert run("policy", "explain", *words.split(), "--json").json["code"] == "usage"
+def test_a_file_and_an_example_are_refused_together(run: Run) -> None:
+    assert run(*GOODPUT, "--example", "gold", "f", "--json").json["code"] == "usage"
 
 
 _EDGES = ["0", "1", "9999", "365000d", "1ms", "0%", "100%", "off", "1h@1", "nan", "-1", "{}", "!!bool x"]

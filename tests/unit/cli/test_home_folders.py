@@ -43,7 +43,7 @@ def test_files_and_folders(run: Run, snapshot: str, repository: Path, home: Path
         "version: 1\npolicies: [{name: a, selector: {job_id: a}, schedule: {every: 1h}}]\n"
     )
     assert run("repo", "init", "--repo=~/copy", "--encrypt", "--key-file=~/key").code == 0
-    assert run("repo", "copy", "--to=~/copy", "--to-key-file=~/key", "best").code == 0
+    assert run("repo", "copy", "--to-repo=~/copy", "--to-key-file=~/key", "best").code == 0
     assert run("policy", "check", "~/policy.yaml").code == 0
     assert Repository.open(str(repository)).list_snapshots()
     done = run("list", "--repo=~nobody-such/x")

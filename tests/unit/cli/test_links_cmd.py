@@ -124,7 +124,7 @@ def test_only_root_learns_of_the_clusters_network() -> None:
 
 
 def test_where_the_plugin_is(run: Run) -> None:
-    assert Path(run("links", "--plugin").out.strip()).is_file()
+    assert Path(run("network", "plugin-path").out.strip()).is_file()
     assert run("links").code == 2
 
 
@@ -157,7 +157,7 @@ def test_a_closed_communicator_makes_no_negative_rate() -> None:
 
 
 def test_where_the_profiler_is(run: Run) -> None:
-    path = Path(run("links", "--profiler").out.strip())
+    path = Path(run("network", "plugin-path", "--profiler").out.strip())
     assert path.is_file()
     assert "profiler" in path.name
 
@@ -172,16 +172,12 @@ def test_without_the_profiler_the_verdict_is_unknown(run: Run, pair: Pair) -> No
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        ("--test", "two nodes"),
-        ("--test --nodes a", "two nodes"),
-        ("--test job", "one of"),
-        ("--plugin --profiler", "one of"),
-        ("job --nodes a,b", "only with `network test`"),
-        ("--test --nodes a,b --watch", "only with JOB"),
-        ("--test --nodes a,b --factor nan", "more than 1"),
-        ("--test --nodes a,b --within soon", "--within"),
+        ("", "two nodes"),
+        ("--nodes a", "two nodes"),
+        ("--nodes a,b --factor nan", "more than 1"),
+        ("--nodes a,b --within soon", "--within"),
     ],
 )
 def test_wrong_usage(run: Run, words: str, why: str) -> None:
-    done = run("links", *words.split())
+    done = run("network", "test", *words.split())
     assert (done.code, why in done.err) == (2, True), done.err

@@ -20,8 +20,7 @@ def job(state, ended_job):
         ("train --from n1 --to n2", "already runs on n2"),
         ("train --from n1,n2 --to n3", "one node for each"),
         ("train --from n1,n2 --to n3 --to n3", "n3 is named twice"),
-        ("train --from n1 --assume-dead n1", "an option of `settle`"),
-        ("train --settle --from n1", "omit --from"),
+        ("train --from n1 --plan --or-restart", "don't go with --plan"),
         ("done --from n1", "started without --nodes"),
     ],
 )
@@ -35,5 +34,5 @@ def test_an_unknown_job(run):
 
 
 def test_nothing_to_settle(run):
-    done = run("migrate", "train", "--settle", "--json")
+    done = run("settle", "train", "--json")
     assert (done.code, done.json["verdict"], done.json["nodes"]) == (0, None, ["n1", "n2"])

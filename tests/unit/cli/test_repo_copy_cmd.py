@@ -25,12 +25,12 @@ def other(run: Run, tmp_path: Path) -> str:
 
 
 def test_copied_once(run: Run, snapshot: str, other: str) -> None:
-    done = run("repo", "copy", "best", "--to", other, "--json")
+    done = run("repo", "copy", "best", "--to-repo", other, "--json")
     assert done.code == 0
     (told,) = done.json["snapshots"]
     assert (told["job"], told["snapshot"], told["outcome"]) == ("llama", snapshot, "copied")
     assert run("list", "--repo", other, "--json").json["snapshots"] == run("list", "--json").json["snapshots"]
-    again = run("repo", "copy", "--all", "--to", other)
+    again = run("repo", "copy", "--all", "--to-repo", other)
     assert again.code == 0
     assert snapshot in again.out and "was there" in again.out
 
@@ -41,7 +41,7 @@ def test_a_damaged_snapshot_does_not_keep_the_others_back(
     (commit,) = Repository.open(str(repository)).list_snapshots()
     damaged = repository / "snapshots" / "llama" / "20260101T000000Z-00000000"
     damaged.write_bytes((repository / commit.name).read_bytes())
-    done = run("repo", "copy", "--job", "llama", "--to", other, "--json")
+    done = run("repo", "copy", "--job", "llama", "--to-repo", other, "--json")
     assert done.code == 7
     assert [s["outcome"] for s in done.json["snapshots"]] == ["failed", "copied"]
     assert "20260101T000000Z-00000000 was not copied" in done.err
@@ -51,21 +51,21 @@ def test_a_damaged_snapshot_does_not_keep_the_others_back(
 def test_a_name_that_is_taken_there_is_told(run: Run, snapshot: str, other: str) -> None:
     opened = Repository.open(other)
     opened.commit(job="other", incarnation=0, nodes=[], name="best")
-    done = run("repo", "copy", snapshot, "--to", other)
+    done = run("repo", "copy", snapshot, "--to-repo", other)
     assert done.code == 0
     assert '"best"' in done.err and "by their ids" in done.err
 
 
 @pytest.mark.parametrize("words", [[], ["--all", "best"], ["--all", "--job", "llama"]], ids=len)
 def test_which_must_be_clear(run: Run, snapshot: str, other: str, words: list[str]) -> None:
-    assert run("repo", "copy", *words, "--to", other).code == 2
+    assert run("repo", "copy", *words, "--to-repo", other).code == 2
 
 
 def test_not_into_itself(run: Run, snapshot: str, repository: Path) -> None:
-    done = run("repo", "copy", "--all", "--to", str(repository))
+    done = run("repo", "copy", "--all", "--to-repo", str(repository))
     assert done.code == 2
     assert "nothing to copy" in done.err
-    assert run("repo", "copy", "--job", "none", "--to", str(repository)).code == 6
+    assert run("repo", "copy", "--job", "none", "--to-repo", str(repository)).code == 6
 
 
 def test_a_store_that_fails_ends_it(
@@ -82,7 +82,7 @@ def test_a_store_that_fails_ends_it(
         return copy(self, commit)
 
     monkeypatch.setattr(SnapshotCopier, "copy", fail)
-    done = run("repo", "copy", "--all", "--to", other, "--json")
+    done = run("repo", "copy", "--all", "--to-repo", other, "--json")
     assert done.code == 8
     assert done.json["evidence"] == [f"copied before: llama/{snapshot}"]
 
@@ -100,9 +100,9 @@ def test_into_an_encrypted_repository(run: Run, snapshot: str, tmp_path: Path) -
     key, other = tmp_path / "key", str(tmp_path / "sealed")
     key.write_bytes(bytes(range(32)))
     assert run("repo", "init", "--repo", other, "--encrypt", "--key-file", str(key)).code == 0
-    refused = run("repo", "copy", "best", "--to", other)
+    refused = run("repo", "copy", "best", "--to-repo", other)
     assert refused.code == 7
     assert "--to-key-file" in refused.err
-    assert run("repo", "copy", "best", "--to", other, "--to-key-file", str(key)).code == 0
+    assert run("repo", "copy", "best", "--to-repo", other, "--to-key-file", str(key)).code == 0
     listed = run("list", "--repo", other, "--key-file", str(key), "--json").json["snapshots"]
     assert [found["snapshot"] for found in listed] == [snapshot]

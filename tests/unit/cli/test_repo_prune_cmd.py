@@ -70,15 +70,15 @@ def test_space_at_once(run: Run, snapshot: str, repository: Path) -> None:
         writer.finish({})
     assert "32.0 KiB too new to delete" in run("repo", "prune").out
     for _ in range(2):
-        assert run("repo", "prune", "--alone", "--grace", "0").code == 0
+        assert run("repo", "prune", "--alone", "--free-after", "0").code == 0
     assert {path.name for path in repository.rglob("*") if path.is_file()} == {"config"}
 
 
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["--grace", "5m"], 2, "nobody else"),
-        (["--grace", "soon"], 2, "--free-after"),
+        (["--free-after", "5m"], 2, "nobody else"),
+        (["--free-after", "soon"], 2, "--free-after"),
         (["--keep-within", "-1d"], 2, "--keep-within"),
         (["--keep-within", "6m"], 2, "months or minutes"),
         (["--keep-last", "-1"], 2, "--keep-last"),

@@ -22,7 +22,7 @@ def test_ended(run: Run, ended_job: JobRecord) -> None:
 
 @pytest.mark.parametrize("grace", ["soon", "-1s"])
 def test_grace(run: Run, ended_job: JobRecord, grace: str) -> None:
-    done = run("stop", "done", f"--grace={grace}")
+    done = run("stop", "done", f"--kill-after={grace}")
     assert done.code == 2
     assert "--kill-after" in done.err
 
@@ -32,7 +32,7 @@ def test_dead_nodes_of_a_job_that_has_none(run: Run, ended_job: JobRecord) -> No
 
 
 def test_a_grace_that_is_too_long(run: Run, ended_job: JobRecord) -> None:
-    done = run("stop", "done", "--grace", "99999999999999d")
+    done = run("stop", "done", "--kill-after", "99999999999999d")
     assert done.code == 2
     assert "--kill-after" in done.err
 

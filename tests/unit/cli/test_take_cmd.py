@@ -125,7 +125,7 @@ def test_what_is_for_one_node(run: Run, state: Path) -> None:
 
 
 def test_what_goes_together_with_a_notice(run: Run) -> None:
-    for words in (["--grace", "5s"], ["--on-signal", "USR1", "--plan"], ["--on-signal", "KILL"]):
+    for words in (["--notice-period", "5s"], ["--on-signal", "USR1", "--plan"], ["--on-signal", "KILL"]):
         assert run("take", "llama", *words).code == 2
 
 

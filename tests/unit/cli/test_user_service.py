@@ -32,7 +32,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
             "stop j --assume-dead a",
         ),
         *("run --job-id al.j --user root x", "run --job-id al.j --nodes a x", "run --job-id alma.j x"),
-        *("settle j", "status-page", "network test", "take j --notice-period 1s", "take j --grace 1s"),
+        *("settle j", "status-page", "network test", "take j --notice-period 1s"),
         *("run --job-id al.j --job-id j x", "run --job-id al.j --label kubernetes.pod=p x"),
     ],
 )
@@ -52,8 +52,8 @@ def test_no_user_names_a_cluster_file(command: str) -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        *("ps -a --json", "run --job-id al.j pip --user", "restore s --nodes a", "rm-job a b", "rm --job a"),
-        *("stop j --grace 1s", "stop j --kill-after 1s", "take j --dry-run", "restore s --dry-run"),
+        *("ps -a --json", "run --job-id al.j pip --user", "restore s --nodes a", "rm-job a b"),
+        *("stop j --kill-after 1s", "take j --dry-run", "restore s --dry-run"),
     ],
 )
 def test_what_is_for_users(line: str) -> None:

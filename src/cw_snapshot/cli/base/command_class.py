@@ -8,9 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import click
-from click.shell_completion import CompletionItem
 
-from cw_snapshot.cli.base.parameters import RenamedOption, SettingOption
+from cw_snapshot.cli.base.parameters import SettingOption
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.errors.base import EXIT_MEANING
 
@@ -19,10 +18,6 @@ class CliCommand(click.Command):
     """A command whose help lists its own options, then the settings, then its exit statuses."""
 
     exit_codes: Sequence[ExitCode] = ()
-    hidden_codes: Sequence[ExitCode] = ()
-    """Exit codes that the command returns only when it is used with a deprecated, hidden option. The help
-    leaves them out.
-    """
     meanings: Mapping[ExitCode, str] = EXIT_MEANING
 
     def option_sections(self, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:
@@ -48,14 +43,6 @@ class CliCommand(click.Command):
         for title, records in self.option_sections(ctx).items():
             with formatter.section(title):
                 formatter.write_dl(records)
-
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        former_spellings = {option.opts[1] for option in self.params if isinstance(option, RenamedOption)}
-        return [
-            completion
-            for completion in super().shell_complete(ctx, incomplete)
-            if completion.value not in former_spellings
-        ]
 
     def exit_statuses(self) -> list[tuple[str, str]]:
         codes = sorted({ExitCode.OK, ExitCode.INTERNAL, ExitCode.USAGE, *self.exit_codes})
@@ -94,7 +81,6 @@ def command(
     *codes: ExitCode,
     cls: type[CliCommand] = CliCommand,
     meanings: Mapping[ExitCode, str] | None = None,
-    hidden_codes: Sequence[ExitCode] = (),
     **attributes: Any,
 ) -> Callable[[Callable[..., Any]], CliCommand]:
     """Return a decorator that turns a function into a click command whose help lists its exit codes.
@@ -107,7 +93,6 @@ def command(
     def decorate(function: Callable[..., Any]) -> CliCommand:
         cli_command = click.command(name, cls=cls, **attributes)(function)
         cli_command.exit_codes = (*codes, ExitCode.NOT_PERMITTED)
-        cli_command.hidden_codes = hidden_codes
         cli_command.meanings = {**EXIT_MEANING, **(meanings or {})}
         return cli_command
 

@@ -19,12 +19,8 @@ class CommandGroup(click.Group):
             formatter.write_text(f"See the help of each command: `{ctx.command_path} COMMAND --help`.")
 
     def summaries(self) -> Mapping[str, str]:
-        """Return the name and a one-line summary of each command that is not hidden."""
-        return {
-            name: command.get_short_help_str(sys.maxsize)
-            for name, command in self.commands.items()
-            if not command.hidden
-        }
+        """Return the name and a one-line summary of each command."""
+        return {name: command.get_short_help_str(sys.maxsize) for name, command in self.commands.items()}
 
     def sections(self) -> Mapping[str, Mapping[str, str]]:
         """Return the :meth:`summaries` under their headings."""

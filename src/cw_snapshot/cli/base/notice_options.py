@@ -8,7 +8,6 @@ from typing import Any
 import click
 
 from cw_snapshot.cli.base.command import note
-from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
 from cw_snapshot.errors import UsageError
 
@@ -19,10 +18,9 @@ def notice_options(what: str) -> Callable[[Callable[..., Any]], Callable[..., An
     """Add --on-signal, with `what` as its help, and --notice-period."""
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
-        function = renamed_option(
+        function = click.option(
             "--notice-period",
             "grace",
-            formerly="--grace",
             metavar="DURATION",
             help="With --on-signal: the time from the signal until the node is preempted (default: "
             f"{_GRACE}).",

@@ -17,7 +17,7 @@ ALLOWED = {
     "take": "--stop --name --plan --gpu --max-pause --carry-size --compression",
     "restore": "--files --plan",
     "stop": "--kill-after",
-    "rm": "--job",
+    "rm": "",
     "rm-job": "",
     "ps": "--all",
     "list": "",
