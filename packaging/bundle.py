@@ -40,7 +40,6 @@ def assemble(arch: str, site: Path, root: Path, host: Path) -> None:
         shutil.copytree(SOURCE / name, root / name)
     chart = root / "deploy/kubernetes/Chart.yaml"  # `helm list` then shows the build
     write(chart, chart.read_text().replace(f"version: {VERSION}\n", f"version: {VERSION}+{build_id()}\n"))
-    write(root / "scripts/gpu_check", (SOURCE / "scripts/gpu_check").read_bytes(), 0o755)
     for name in ("README.md", "CHANGELOG.md", "LICENSE"):
         shutil.copy(SOURCE / name, root)
     notice = (HERE / "THIRD-PARTY.md").read_text().format(version=VERSION)

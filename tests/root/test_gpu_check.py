@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -184,8 +183,11 @@ def test_the_bandwidth_of_the_net_plugin(
 
 @pytest.mark.slow
 def test_packed_into_a_bundle(tmp_path: Path) -> None:
-    subprocess.run([PROJECT / "scripts/gpu_check", "pack", "3.12"], check=True)
-    shutil.copytree(PROJECT / "scripts", tmp_path / "copy/scripts")
-    shutil.move(PROJECT / ".gpu-check", tmp_path / "copy")
-    steps = check("--only=torch", "--only=gpus", "--python", sys.executable, root=tmp_path / "copy")
+    subprocess.run([PROJECT / "scripts/release", "--only", "tar", "--out", tmp_path / "dist"], check=True)
+    (archive,) = (tmp_path / "dist").glob("*.tar.gz")
+    (bundle := tmp_path / "bundle").mkdir()
+    subprocess.run(["tar", "-xzf", archive, "-C", bundle], check=True)
+    steps = check(
+        "--only=torch", "--only=gpus", "--python", sys.executable, program=bundle / "bin/cw-snapshot"
+    )
     assert judged(steps, "ok").keys() == steps.keys()

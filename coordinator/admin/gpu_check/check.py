@@ -48,7 +48,7 @@ def run_check(options: GpuCheckOptions, render: Callable[[GpuCheckReport], bytes
     with TemporaryDirectory(prefix="cw-gpu-check-", dir=options.work or "/var/tmp") as folder:
         jobs = Trainings(Path(folder), options.cluster)
         report = GpuCheckReport(questions.chosen(options.only))
-        verdicts = Verdicts(report, jobs.evidence, options.archive, options.copy, partial(render, report))
+        verdicts = Verdicts(report, jobs.evidence, options.archive, partial(render, report))
         try:
             with suppress(KeyboardInterrupt):
                 _run_groups(options, jobs, verdicts)

@@ -58,8 +58,6 @@ class GpuCheckOptions:
     limit: float
     """Seconds for each step."""
     libcuda: Path | None = None
-    copy: Path | None = None
-    """Where check.json goes besides the archive."""
     cycles: int = CYCLES
 
 

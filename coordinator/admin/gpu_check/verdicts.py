@@ -82,24 +82,17 @@ class Verdicts:
     The report is written to disk before each step, because a failing driver can crash the machine.
 
     :param evidence: the folder that becomes the archive.
-    :param copy: where to write a further copy of check.json.
     :param page: renders the report's current state as HTML.
     """
 
     def __init__(
-        self,
-        report: GpuCheckReport,
-        evidence: Path,
-        archive: Path,
-        copy: Path | None,
-        page: Callable[[], bytes],
+        self, report: GpuCheckReport, evidence: Path, archive: Path, page: Callable[[], bytes]
     ) -> None:
         self.report = report
         self.group = ""
         """The group of the steps that run now."""
         self._evidence = evidence
         self._archive = archive
-        self._copy = copy
         self._render_page = page
 
     def do(self, name: str, work: Callable[[Facts], object], seconds: float, lacks: str = "") -> None:
@@ -139,8 +132,7 @@ class Verdicts:
     def write(self) -> None:
         document = self.report.to_json()
         (self._evidence / "verdict.html").write_bytes(self._render_page())
-        for path in filter(None, (self._evidence / "check.json", self._copy)):
-            path.write_text(json.dumps(document, indent=1) + "\n")
+        (self._evidence / "check.json").write_text(json.dumps(document, indent=1) + "\n")
         packed = io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=3) as archive:
             archive.add(self._evidence, "gpu-check")

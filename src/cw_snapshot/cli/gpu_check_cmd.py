@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.messages.gpu import GpuVerdict
 
 _NAMED_NODES = 8
-ARCHIVE_NAME = "gpu-check-%Y%m%dT%H%M%SZ.tar.gz"
+_ARCHIVE_NAME = "gpu-check-%Y%m%dT%H%M%SZ.tar.gz"
 _MEANINGS = {
     ExitCode.OK: "all chosen steps ran and passed",
     ExitCode.REFUSED: "there is no nvidia-smi, the --output file exists, or a verdict was not stored",
@@ -225,7 +225,7 @@ def _store_verdict(context: CommandContext, archive: Path, nodes: list[str] | No
 
 def _archive_file(archive: Path | None, *, force: bool) -> Path:
     """Check now that the archive can be written, and not after the node was drained for the steps."""
-    archive = absolute(archive or time.strftime(ARCHIVE_NAME, time.gmtime()))
+    archive = absolute(archive or time.strftime(_ARCHIVE_NAME, time.gmtime()))
     if archive.is_dir() or not archive.parent.is_dir():
         raise UsageError(what=f"--archive must name a file in a folder that exists, not {archive}")
     if archive.exists() and not force:

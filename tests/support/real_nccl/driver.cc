@@ -86,7 +86,7 @@ CUresult cuMemsetD8Async(CUdeviceptr to, unsigned char value, size_t bytes, CUst
   return CUresult(cudaMemsetAsync(pointer(to), value, bytes, stream));
 }
 
-// For the job of scripts/gpu_check.
+// For the job of `gpu-check`.
 
 CUresult cuInit(unsigned) { return CUDA_SUCCESS; }
 CUresult cuDeviceCanAccessPeer(int* to, CUdevice, CUdevice) { return reply(to, 1); }

@@ -12,8 +12,10 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.errors import ExitCode
 from tests.support import fake_gpu, fake_nccl
 from tests.support.build import compile_c
+from tests.support.engine import COMMAND
 from tests.support.fake_gpu import GPU, KIB, OTHER_GPU
 
 PROJECT = Path(__file__).parents[3]
@@ -73,19 +75,24 @@ def machine(libraries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         yield
 
 
-def check(*options: str | Path, root: Path = PROJECT) -> dict[str, Any]:
-    """Run the script as a user without Python does; returns what its archive says, by step."""
-    script = [root / "scripts/gpu_check", "--json", "check.json", "--work", ".", "--python", "./none"]
-    done = subprocess.run([*script, *options], check=False)
+def check(*options: str | Path, program: Path = COMMAND) -> dict[str, Any]:
+    """Run the command as a user whose Python does not work; returns what its archive says, by step."""
+    python = Path("broken-python").absolute()
+    python.write_text("#!/bin/sh\nexit 127\n")
+    python.chmod(0o755)
+    words = [program, "gpu-check", "--json", "--work", ".", "--python", python, *options]
+    done = subprocess.run(words, stdout=subprocess.PIPE, check=False)
     (path,) = Path().glob("gpu-check-*.tar.gz")
     assert path.stat().st_mode & 0o777 == 0o600
     with tarfile.open(path) as archive:
         files = {member.name: file.read() for member in archive if (file := archive.extractfile(member))}
-    assert files["gpu-check/check.json"] == Path("check.json").read_bytes()
+    report = json.loads(files["gpu-check/check.json"])
+    assert report["steps"] == json.loads(done.stdout)["steps"]
     assert b"not-for-the-archive" not in b"".join(files.values())
     assert not list(Path().glob("cw-gpu-check-*"))
-    steps = {step["name"]: step for step in json.loads(files["gpu-check/check.json"])["steps"]}
-    assert done.returncode == bool(judged(steps, "FAILED"))
+    steps = {step["name"]: step for step in report["steps"]}
+    expected = [ExitCode.FAILURES] if judged(steps, "FAILED") else [ExitCode.OK, ExitCode.WARNINGS]
+    assert done.returncode in expected
     return steps
 
 
