@@ -14,6 +14,8 @@ from dataclasses import fields
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar, Unpack, cast
 
+from cw_snapshot._child import CALLER_VERSION
+from cw_snapshot._system.build import this_build
 from cw_snapshot._system.launcher import NULL, HelperMode, HelperProcess, python_module
 from cw_snapshot._system.severity_label import level_of_line
 from cw_snapshot._types import Job, Options, Snapshot
@@ -27,6 +29,8 @@ _Row = TypeVar("_Row", Job, Snapshot)
 _log = logging.getLogger("cw_snapshot")
 _log.addHandler(logging.NullHandler())  # or logging prints warnings in a program that has not configured it
 _LAST_LINES = 10
+_VERSION = this_build().version
+"""Read at the import, since an upgrade may replace the files while the caller runs."""
 
 
 class NoResultError(CwError):
@@ -265,7 +269,7 @@ def _environment(settings: Options) -> dict[str, str]:
     """Return the environment for the child process that runs a command, with the call's settings as
     CW_SNAPSHOT_* variables. On a command line, any user could read them.
     """
-    environment = dict(os.environ)
+    environment = {**os.environ, CALLER_VERSION: _VERSION}
     if "OPENBLAS_NUM_THREADS" not in environment:  # as in cli/entry.py, so that no job inherits the limit
         environment |= {"OPENBLAS_NUM_THREADS": "1", "CW_SNAPSHOT_OWN_OPENBLAS": "1"}
     for name, value in settings.items():

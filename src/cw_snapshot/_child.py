@@ -9,6 +9,20 @@ import os
 import pickle
 import signal
 
+from cw_snapshot._system.build import this_build
+from cw_snapshot.errors.versions import UNSTATED_VERSION, VersionDiffersError
+
+CALLER_VERSION = "CWSNAP_CALLER_VERSION"
+"""The variable with the version that the calling program has imported."""
+
+
+def _refusal(imported: str, installed: str) -> VersionDiffersError:
+    node = os.uname().nodename
+    error = VersionDiffersError(versions={node: installed}, ours=imported)
+    error.message = f"This program has imported cw-snapshot {imported}, but {node} has {installed} now."
+    error.fix = "start the program again. Jobs keep running meanwhile."
+    return error
+
 
 def main() -> int:
     # Ignored and blocked signals survive exec, and the caller's must not keep `abort` from working.
@@ -16,6 +30,12 @@ def main() -> int:
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     gc.disable()  # as in cli/entry.py
+    # The caller could misread a result of another version, after the command has done its work.
+    imported = os.environ.pop(CALLER_VERSION, UNSTATED_VERSION)
+    if imported != this_build().version:
+        error = _refusal(imported, this_build().version)
+        os.write(1, pickle.dumps(error))
+        return error.exit_code
     from cw_snapshot.cli.main import run
     from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 

@@ -37,6 +37,17 @@ def test_the_import_is_lazy_and_every_name_is_documented() -> None:
     assert all(getattr(cw, name).__doc__ and f"`{name}" in manual for name in cw.__all__)
 
 
+def test_a_program_that_has_imported_another_version_is_refused(
+    engine: Engine, where: cw.Options, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as imported:
+        imported.setattr("cw_snapshot._calls._VERSION", "0.0.1")
+        with pytest.raises(cw.CwError, match=r"imported cw-snapshot 0\.0\.1") as raised:
+            cw.run(["sleep", "600"], job_id="job", **where)
+    assert raised.value.code == "version-differs"
+    assert cw.jobs(**where) == []
+
+
 @pytest.mark.quick("api")
 def test_take_and_restore(engine: Engine, where: cw.Options) -> None:
     engine.counter()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.snapshot.kernel import procfs
 from tests.support.engine import Engine, eventually
 from tests.support.users import PYTHON, Users, trail
@@ -22,6 +23,7 @@ del sys.argv[1]
 sys.exit(main.run())"""
 ENDLESS = """import socket, sys
 agent = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET); agent.connect(sys.argv[1])
+agent.send(b"v" + sys.argv[2].encode())
 try:
     while True: agent.send(b"q" + b"[" * 32768)
 except OSError: pass
@@ -56,7 +58,7 @@ def test_waiting_commands_leave_room_for_takes_and_for_other_users(engine: Engin
 def test_limits_on_requests_are_told_by_name(engine: Engine) -> None:
     engine.environment["CW_SNAPSHOT_USER_REQUESTS"] = "1"
     users = Users(engine, ("prlimit", f"--data={1 << 30}", "--cpu=20"))
-    endless = users.run("-c", ENDLESS, users.socket, program=Path(PYTHON))
+    endless = users.run("-c", ENDLESS, users.socket, this_build().version, program=Path(PYTHON))
     assert endless.code == 2 and "limit on the size of a user's request, 1 MiB" in endless.out
     refused = users.run("ps", "--json")
     assert (refused.code, refused.json["code"]) == (3, "limit") and "user_requests" in refused.err

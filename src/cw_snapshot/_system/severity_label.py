@@ -1,7 +1,7 @@
 """The label that gives a line of a command's stderr its severity.
 
 The label is part of the line's format, and not of its wording. It is the only way in which the severity
-reaches the Python API, also through an agent of any release, which relays stderr as bytes.
+reaches the Python API, also through an agent, which relays stderr as bytes.
 """
 
 from __future__ import annotations

@@ -143,7 +143,7 @@ class OutputRelay:
         allowed = f"{user_limits.UNREAD_SECONDS:g} s"
         fix = "write the output to a file, and read it there."
         error = LimitError("time that a client reads nothing", allowed, "output was lost", fix)
-        _, text, refusal_status = user_limits.refusal(error)
+        *_, text, refusal_status = user_limits.refusal(error)
         with suppress(OSError):
             # The send buffer is full. This makes room, since the kernel doubles the size that it is given.
             size = self._client.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)

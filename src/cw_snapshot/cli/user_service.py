@@ -6,14 +6,15 @@ never touches the connection. This process relays its output, so that no client 
     python -I -m cw_snapshot.cli.user_service FD
 
 The agent calls `offer`, which starts this program for each connection, with that connection as FD. `main`
-reads the request and forks. The child checks the user's rights (`_admit`) and runs the command (`_run`). If
-the request could not be read, the child gets that error in its place, and reports it like any refusal. The
-parent is the `OutputRelay`. `base/user_client.py` is the client, and describes the packets.
+compares the versions, reads the request and forks. The child checks the user's rights (`_admit`) and runs the
+command (`_run`). If the request was not read, the child gets the error in its place, and reports it like any
+refusal. The parent is the `OutputRelay`. `base/user_client.py` is the client, and describes the packets.
 """
 
 from __future__ import annotations
 
 import os
+import pickle
 import re
 import signal
 import socket
@@ -22,6 +23,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.cli import main as command_line
 from cw_snapshot.cli.base import user_client as packets
 from cw_snapshot.cli.base import user_limits
@@ -37,7 +39,7 @@ from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.records.jobs.ids import id_prefixes
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
-from cw_snapshot.legacy import result_pickles
+from cw_snapshot.errors.versions import UNSTATED_VERSION, VersionDiffersError
 
 _PASSED_VARIABLES = re.compile(
     r"CW_SNAPSHOT_(MAX_PAUSE|COMPRESSION|PASS_ENV)"
@@ -47,6 +49,8 @@ _PASSED_VARIABLES = re.compile(
 CW_SNAPSHOT_STRICT_START is handled separately.
 """
 _STRICT = "CW_SNAPSHOT_STRICT_START"
+_AGENT_VERSION = "CWSNAP_AGENT_VERSION"
+"""Tells this program the version of the running agent, whose files an upgrade may have replaced."""
 
 
 def offer(path: Path, settings: Settings, config: Path | None) -> None:
@@ -55,9 +59,27 @@ def offer(path: Path, settings: Settings, config: Path | None) -> None:
         name: value for name, value in os.environ.items() if not name.startswith(("SUDO_", "SLURM_"))
     }
     environment |= settings.to_environment() | {"CW_SNAPSHOT_TRUST": "false"}
+    environment[_AGENT_VERSION] = this_build().version
     if config:
         environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
     local_socket.serve(path, __name__, environment, user_limits.limits(settings))
+
+
+def _compare_versions(connection: socket.socket) -> None:
+    """Read the client's version, and answer with ours.
+
+    :raises VersionDiffersError: the running agent or the installed files have another version.
+    """
+    # The agent starts this program only when there is something to read.
+    first_packet = connection.recv(packets.PACKET + 1, socket.MSG_DONTWAIT)
+    client_version = packets.version_in(first_packet)
+    own_versions = (os.environ.pop(_AGENT_VERSION, UNSTATED_VERSION), this_build().version)
+    version = next((own for own in own_versions if own != client_version), client_version)
+    # A client that states no version would take this packet for the end, and not show the refusal.
+    if client_version != UNSTATED_VERSION:
+        connection.send(packets.VERSION + version.encode())
+    if version != client_version:
+        raise VersionDiffersError(versions={socket.gethostname(): version}, ours=client_version)
 
 
 def _receive(connection: socket.socket) -> UserRequest:
@@ -156,7 +178,7 @@ def _run(
                 audit.denied(settings, request.words[0], result)
         if request.wants_result:
             with os.fdopen(result_fd, "wb") as answer:
-                answer.write(result_pickles.dumps(result))
+                pickle.dump(result, answer)
 
     try:
         if isinstance(request_or_error, Exception):
@@ -180,6 +202,7 @@ def main() -> int:
 
     request_or_error: tuple[local_socket.SocketPeer, UserRequest] | Exception
     try:
+        _compare_versions(connection)
         request_or_error = local_socket.peer_of(connection), _receive(connection)
     except (CwError, OSError) as error:
         request_or_error = error

@@ -125,8 +125,6 @@ def _plain(value: object) -> object:
         return {key: _plain(member) for key, member in value.items()}
     if isinstance(value, list | tuple):
         return [_plain(member) for member in value]
-    if isinstance(value, Retry | Blame):  # older releases lack these classes
-        return value.value
     return value if value is None or isinstance(value, str | int | float) else str(value)
 
 

@@ -1,9 +1,4 @@
-"""What an error tells the code that handles it: when to retry, and what is at fault.
-
-Import these from here, not from `cw_snapshot.errors`. An agent of release 0.2.0 (commit 56b7c01c) may keep
-running after an upgrade. It then imports today's modules as it needs them, but still has its old
-`cw_snapshot.errors` loaded, which lacks these classes.
-"""
+"""What an error tells the code that handles it: when to retry, and what is at fault."""
 
 from __future__ import annotations
 

@@ -9,6 +9,8 @@ from cw_snapshot._text import first_names
 from cw_snapshot.errors.base import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 
+UNSTATED_VERSION = "0.3.0 or older"
+"""Stands for the version of a program that states none."""
 _NAMED_NODES = 10
 
 

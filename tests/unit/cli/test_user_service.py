@@ -12,12 +12,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.cli import user_service
 from cw_snapshot.cli.base import user_client, user_limits
 from cw_snapshot.cli.base.user_rules import ALLOWED, UserRequest, check
 from cw_snapshot.cli.main import main
 from cw_snapshot.cli.user_relay import OutputRelay
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors.versions import VersionDiffersError
 
 
 @pytest.mark.parametrize(
@@ -72,6 +74,38 @@ def test_any_request_is_read_or_refused(words: object, environment: object, nois
     for data in (json.dumps({"words": words, "environment": environment}).encode(), noise, b"[" * 9999):
         with suppress(CwError):
             check(main, UserRequest.parse(data).words, ["al"], nodes=False)
+
+
+_OURS = this_build().version
+
+
+@pytest.mark.parametrize(
+    ("client_version", "running_agent", "stated"),
+    [("9.9.9", _OURS, _OURS), (_OURS, "9.9.9", "9.9.9"), ("9.9.9", "9.9.9", _OURS)],
+    ids=["client", "running agent", "installed files"],
+)
+def test_the_agent_states_the_version_that_differs_and_refuses(
+    monkeypatch: pytest.MonkeyPatch, client_version: str, running_agent: str, stated: str
+) -> None:
+    monkeypatch.setenv(user_service._AGENT_VERSION, running_agent)
+    agent, client = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with agent, client:
+        client.send(user_client.VERSION + client_version.encode())
+        with pytest.raises(VersionDiffersError) as raised:
+            user_service._compare_versions(agent)
+        assert user_client.version_in(client.recv(99, socket.MSG_DONTWAIT)) == stated
+    assert raised.value.versions == {socket.gethostname(): stated}
+    assert client_version in raised.value.message
+
+
+@pytest.mark.parametrize(("packet", "named"), [(b"v9.9.9", "9.9.9"), (b"2an error", "0.3.0 or older")])
+def test_the_client_refuses_an_agent_of_another_version(packet: bytes, named: str) -> None:
+    with pytest.raises(VersionDiffersError, match=f"{_OURS}.* {socket.gethostname()} runs {named}"):
+        user_client._check_version(packet)
+
+
+def test_a_refusal_for_a_limit_is_not_taken_for_another_version() -> None:
+    user_client._check_version(user_limits.refusal(UsageError(what="too many"))[0])
 
 
 def test_a_request_has_a_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,14 +1,18 @@
 """Send an ordinary user's command to the agent, which runs it as root, and print the answer.
 
-Each packet on the socket is one byte for its type, followed by its data. The client sends its request as
-REQUEST packets and then GO, and later INTERRUPT if it gets a signal. The agent answers with the command's
-STDOUT and STDERR, its pickled RESULT, and last its exit STATUS.
+Each packet on the socket is one byte for its type, followed by its data. The client sends its VERSION, its
+request as REQUEST packets and then GO, and later INTERRUPT if it gets a signal. The agent answers with its
+VERSION, the command's STDOUT and STDERR, its pickled RESULT, and last its exit STATUS.
+
+The agent runs nothing for a client of another version, and the client reads no further than such an agent's
+VERSION. So that first packet must keep its form in all releases.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import pickle
 import signal
 import socket
 import sys
@@ -16,7 +20,9 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads, print_json_error
+from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.cli.base.user_rules import UserRequest
 from cw_snapshot.coordinator.config.settings import USER_SOCKET, SettingsError, load_settings
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
@@ -24,10 +30,11 @@ from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, warn_
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, input_of
 from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.legacy import result_pickles
+from cw_snapshot.errors.versions import UNSTATED_VERSION, VersionDiffersError
 
 PACKET = 1 << 15
 """The most bytes of data in one packet."""
+VERSION = b"v"
 REQUEST = b"q"
 GO = b"g"
 INTERRUPT = b"i"
@@ -35,6 +42,7 @@ STDOUT = b"1"
 STDERR = b"2"
 RESULT = b"r"
 STATUS = b"x"
+_LONGEST_VERSION = 64
 CHANGING = ("run", "take", "restore", "stop", "rm", "rm-job")
 """The names of the commands that change a job or a snapshot, as opposed to only reading. Losing their output
 is no failure, since their exit status says the same.
@@ -101,11 +109,36 @@ def ask(path: Path, words: list[str], output: CommandOutput) -> int:
             raise UntrustedPathError(path=path, why=f"the socket's listener has uid {uid}, and is not root")
 
         with suppress(ConnectionError):  # the agent has refused us, and may have said why
+            agent.send(VERSION + this_build().version.encode())
             for offset in range(0, len(request), PACKET):
                 agent.send(REQUEST + request[offset : offset + PACKET])
             agent.send(GO)
         _pass_signals_on(agent)
+        _check_version(_next_packet(agent))
         return _print_answer(agent, output)
+
+
+def version_in(first_packet: bytes) -> str:
+    """Return the version that the other end states in its first packet."""
+    if first_packet[:1] != VERSION:
+        return UNSTATED_VERSION
+    return printable(first_packet[1:_LONGEST_VERSION].decode(errors="replace"))
+
+
+def _check_version(first_packet: bytes) -> None:
+    if not first_packet:
+        raise AgentHungUpError()
+    ours = this_build().version
+    theirs = version_in(first_packet)
+    if theirs != ours:
+        raise VersionDiffersError(versions={socket.gethostname(): theirs}, ours=ours)
+
+
+def _next_packet(agent: socket.socket) -> bytes:
+    """Return the agent's next packet, which is empty if it has hung up."""
+    while True:
+        with suppress(ConnectionResetError):  # comes once, ahead of the packets that are left
+            return agent.recv(PACKET + 1)
 
 
 def _pass_signals_on(agent: socket.socket) -> None:
@@ -125,10 +158,7 @@ def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
     """
     result_pickle = bytearray()
     while True:
-        try:
-            packet = agent.recv(PACKET + 1)
-        except ConnectionResetError:  # comes once, ahead of the packets that are left
-            continue
+        packet = _next_packet(agent)
         kind = packet[:1]
         payload = packet[1:]
         if kind in (STDOUT, STDERR):
@@ -142,7 +172,7 @@ def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
         elif kind == STATUS:
             needs_result = output.wants_result or output.as_json
             if result_pickle and needs_result:
-                output.result = result_pickles.loads(bytes(result_pickle), int(payload))
+                output.result = pickle.loads(result_pickle)  # noqa: S301 (root has written it)
             # An agent that refuses a request without reading it has not seen --json, and has printed only
             # text. So the error's JSON document is printed here.
             if not output.wants_result and isinstance(output.result, CwError):

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Mapping
 from typing import Any
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.cli.base import user_client as packets
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
 from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotLimit
 from cw_snapshot.errors import CwError
-from cw_snapshot.legacy import result_pickles
 
 LARGEST_REQUEST = 1 << 20
 UNREAD_SECONDS = 600.0
@@ -56,12 +57,13 @@ def kind_of(command: str, values: Mapping[str, Any]) -> str:
 
 
 def refusal(error: CwError) -> list[bytes]:
-    """Return the three packets with which the agent refuses a user's request without reading it: the pickled
-    error, its text for stderr, and the exit status. A client that was given --json prints the pickled error
-    as JSON.
+    """Return the packets with which the agent refuses a user's request without reading it: its version, the
+    pickled error, its text for stderr, and the exit status. A client that was given --json prints the pickled
+    error as JSON.
     """
     return [
-        packets.RESULT + result_pickles.dumps(error),
+        packets.VERSION + this_build().version.encode(),
+        packets.RESULT + pickle.dumps(error),
         packets.STDERR + f"cw-snapshot: {error}\n".encode(),
         packets.STATUS + b"%d" % error.exit_code,
     ]

@@ -70,9 +70,7 @@ class UserRequest:
                 return request
         except (ValueError, TypeError, AttributeError, RecursionError):
             pass
-        raise UsageError(
-            what="the agent can't read this request; are the command and the agent of different versions?"
-        )
+        raise UsageError(what="the agent can't read this request")
 
 
 def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, nodes: bool) -> Mapping[str, Any]:
