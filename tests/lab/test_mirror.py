@@ -12,10 +12,17 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.node.mirror.folders import live_folder, memory_folder
-from cw_snapshot.lab import agents, namespaces
+from cw_snapshot.lab import agents
 from tests.support.engine import eventually
 from tests.support.lab.cluster import Cluster
-from tests.support.lab.mirror import SHARDED, await_listing, slots, undisturbed_sharded
+from tests.support.lab.mirror import (
+    SHARDED,
+    await_listing,
+    await_new_versions,
+    mirror_processes,
+    slots,
+    undisturbed_sharded,
+)
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
@@ -28,47 +35,23 @@ class MirroredTraining(Cluster):
     def state_dir(self, node: str) -> Path:
         return self.lab.folder / "nodes" / node
 
-    def await_new_versions(self, *holders: str) -> dict:
-        """Wait until each rank's holder has a version of a step that has not run yet."""
-        step = max(int(line.split()[1]) for line in (self.out / "losses.0").read_text().splitlines()[:-1])
-
-        def are_held() -> bool:
-            return all(
-                any(one.rank == rank and one.step > step + 1 for one in slots(self.lab, node, "held"))
-                for rank, node in enumerate(holders)
-            )
-
-        try:
-            eventually(f"{holders} have versions after step {step}", are_held, 20)
-        except AssertionError as error:
-            logs = [path.read_text() for path in self.lab.folder.glob("nodes/*/mirror/train/*/log")]
-            logs += [path.read_text() for path in self.lab.folder.glob("nodes/*/mirror/train/*/links.json")]
-            raise AssertionError(
-                "\n".join([str(error), self.engine.ok("ps").err, *logs, *self.logs()])
-            ) from error
-        return await_listing(self.engine, "ready")
-
-    def mirror_process(self, node: str) -> list[int]:
-        here = namespaces.processes([self.lab.node(node).namespace])
-        return [pid for pid, name in here.items() if name == "cw-mirror"]
-
     def assert_no_slots(self, *nodes: str) -> None:
         for node in nodes:
             eventually("the slots are gone", lambda at=node: not memory_folder(self.state_dir(at)), 20)
-            eventually("the process is gone", lambda at=node: not self.mirror_process(at), 20)
+            eventually("the process is gone", lambda at=node: not mirror_processes(self.lab, at), 20)
 
 
 @pytest.mark.quick("mirror")
 def test_each_ranks_versions_reach_the_other_node_and_go_with_the_job(engine, make_lab):
     job = MirroredTraining(engine, make_lab(nodes=2, nics=1))
-    mirror = job.await_new_versions("n2", "n1")["mirror"]
+    mirror = await_new_versions(job, "n2", "n1")["mirror"]
     assert 0 < mirror["used_bytes"] == mirror["needed_bytes"] < mirror["budget_bytes"] == 64 << 20
     assert mirror["every_steps"] >= 1 and mirror["stall_seconds"] > 0
     memory = memory_folder(job.state_dir("n1"))
     assert stat.S_IMODE(memory.stat().st_mode) == 0o700
     assert {stat.S_IMODE(one.stat().st_mode) for one in memory.glob("train/*/*-?-?")} == {0o600}
     job.take("--max-pause", "60s")
-    job.await_new_versions("n2", "n1")
+    await_new_versions(job, "n2", "n1")
     assert "computed again; each copy stalls" in engine.ok("ps").err
     engine.ok("stop", "train")
     assert not list(memory.glob("train/*"))
@@ -79,22 +62,22 @@ def test_each_ranks_versions_reach_the_other_node_and_go_with_the_job(engine, ma
 @pytest.mark.slow
 def test_the_mirror_follows_plans_a_migration_a_restore_and_a_death(engine, make_lab):
     job = MirroredTraining(engine, make_lab(nodes=3, nics=1))
-    job.await_new_versions("n2", "n1")
+    await_new_versions(job, "n2", "n1")
     engine.ok("take", "train", "--plan")
     engine.ok("migrate", "train", "--from", "n2", "--to", "n3", "--max-pause", "60s", "--plan")
-    job.await_new_versions("n2", "n1")
+    await_new_versions(job, "n2", "n1")
     assert "mirror" not in str(job.migrate("n2", "n3")["notes"])
-    job.await_new_versions("n3", "n1")
+    await_new_versions(job, "n3", "n1")
     job.assert_no_slots("n2")
     snapshot = job.take("--stop", "--max-pause", "60s")["snapshot"]
     job.assert_no_slots("n1", "n3")
     job.restore(snapshot, "n3,n1")  # each node has the address that the job knows the other by
-    job.await_new_versions("n1", "n3")
+    await_new_versions(job, "n1", "n3")
     job.wait_steps(10)
     job.lab.kill("n1")
     replay = engine.ok("recover", "train", "--proof-timeout", "100s", "--json").json["same_step"]
     assert replay["steps_lost"] == 0, replay
-    job.await_new_versions("n2", "n3")
+    await_new_versions(job, "n2", "n3")
     losses = job.finish()
     job.assert_no_slots("n2", "n3")
     assert losses == undisturbed_sharded(engine, sys.executable)
@@ -103,12 +86,12 @@ def test_the_mirror_follows_plans_a_migration_a_restore_and_a_death(engine, make
 @pytest.mark.slow
 def test_the_job_goes_on_without_agents_and_holders_and_the_mirror_comes_back(engine, make_lab):
     job = MirroredTraining(engine, lab := make_lab(nodes=2, nics=1))
-    job.await_new_versions("n2", "n1")
+    await_new_versions(job, "n2", "n1")
     os.kill(agents.agent_pid(lab.folder, lab.node("n2")), signal.SIGKILL)
     newest = max(slots(lab, "n2", "held"))
     eventually("it goes on without the agent", lambda: max(slots(lab, "n2", "held")) > newest)
 
-    os.kill(*job.mirror_process("n2"), signal.SIGKILL)
+    os.kill(*mirror_processes(job.lab, "n2"), signal.SIGKILL)
     job.wait_steps(10)
     assert (
         "don't reach n2"
@@ -120,11 +103,11 @@ def test_the_job_goes_on_without_agents_and_holders_and_the_mirror_comes_back(en
     assert set.intersection(*steps), "one version is whole everywhere"
 
     agents.start_missing(lab.plan, lab.folder)
-    job.await_new_versions("n2", "n1")
+    await_new_versions(job, "n2", "n1")
 
     for path in live_folder(job.state_dir("n2"), "train").glob("held-*"):
         os.truncate(path, 0)  # as deadly for the process as what a job can do to its own slots
-    job.await_new_versions("n2", "n1")
+    await_new_versions(job, "n2", "n1")
 
 
 @pytest.mark.slow

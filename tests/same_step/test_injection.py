@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -34,3 +35,13 @@ def test_the_users_module_runs_and_a_torch_that_does_not_fit_is_named(tmp_path):
         assert "the hook does not work with this torch" in find_ranks([job.pid])[1]
         job.communicate("\n")
     assert job.returncode == 0
+
+
+def test_a_rank_needs_no_file_of_the_hook_after_it_has_imported_torch():
+    hook = SITE.parent
+    script = "import json, sys, torch; print(json.dumps(list(sys.modules)))"
+    printed = subprocess.check_output([sys.executable, "-c", script], env={"PYTHONPATH": str(SITE)})
+    loaded = {name.removeprefix("_cw_same_step.") for name in json.loads(printed)}
+    modules = {".".join(path.relative_to(hook).with_suffix("").parts) for path in hook.rglob("[!_]*.py")}
+    of_the_rank = {name for name in modules if not name.startswith(("site.", "between_steps."))}
+    assert "rescue" in of_the_rank and of_the_rank - loaded == set()

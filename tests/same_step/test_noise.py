@@ -86,15 +86,21 @@ def test_noise_beyond_the_tolerance_is_told_before_a_proof_fails_on_it(noisy):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rank", [0, 1])
-def test_a_released_hook_loads_todays_replay_beside_a_rank_with_todays_hook(noisy, tmp_path, rank):
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("release", "rank", "tolerant"),
+    [("a357bd17", 0, None), ("a357bd17", 1, None), ("36c95ef4", 0, False), ("36c95ef4", 1, False)],
+)
+def test_a_released_hook_loads_todays_replay_beside_a_rank_with_todays_hook(
+    noisy, tmp_path, release, rank, tolerant
+):
     folder = "src/cw_snapshot/same_step"
-    unpack_commit("a357bd17", tmp_path, folder)
-    for loaded_late in ("replay.py", "rescue.py"):
+    unpack_commit(release, tmp_path, folder)
+    for loaded_late in ("comparison.py", "replay.py", "rescue.py"):
         shutil.copy(HERE.parents[1] / folder / loaded_late, tmp_path)
     outcome = noisy(f"gate NOISE=0 OLDER_{rank}={tmp_path}")
     assert outcome.get("skipped") == [5, 15], outcome
-    assert [told.get("tolerant") for told in outcome["told"]] == [None, None]
+    assert [told.get("tolerant") for told in outcome["told"]] == [tolerant, tolerant]
 
 
 @pytest.mark.slow

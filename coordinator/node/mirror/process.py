@@ -29,6 +29,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import redaction  # noqa: F401 - or the first log line would import it
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.node.mirror import folders
 from cw_snapshot.coordinator.node.mirror.link import VersionHolder, VersionSender

@@ -36,6 +36,7 @@ After a death:
     first run     the run of the lost steps before the death, which the journal has recorded
     proof         the computed steps that end a replay, which must match the journal
 
-A rank imports `rescue.py`, `replay.py` and `comparison.py` at their first use, which may be after an upgrade.
-So they must work with the other modules of release a357bd17 too.
+A rank imports all of the hook together with torch. But the hooks of 0.3.0 and older import `rescue.py`,
+`replay.py` and `comparison.py` at their first use, from today's files, and live on in jobs and snapshots. So
+these three must work with the other modules of each release from a357bd17 to 36c95ef4 too.
 """

@@ -55,6 +55,8 @@ def _start() -> None:
     listener.bind(f"\0cwsnap-step-{int.from_bytes(os.urandom(7), 'little')}")
     listener.listen()
     try:
+        # The requests need these three only later, but an upgrade may have replaced their files by then.
+        from . import comparison, replay, rescue  # noqa: F401
         from .patches import install
 
         control = RankControl(install())

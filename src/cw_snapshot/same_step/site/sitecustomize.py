@@ -11,7 +11,7 @@ _HERE = os.path.dirname(os.path.abspath(__file__))  # noqa: PTH100, PTH120 - pat
 _PACKAGE = "_cw_same_step"
 _MODULES = (("same-step", ".control"), ("between-steps", ".between_steps.step_ends"))
 """The hooks. Each wraps those before it, so a rank that stands between steps holds no lock of same-step."""
-_CHOSEN = os.environ.get("CWSNAP_HOOKS", "same-step").split(",")  # older agents don't set it
+_CHOSEN = os.environ.get("CWSNAP_HOOKS", "same-step").split(",")  # old snapshots' jobs lack it
 
 
 def _install() -> None:
