@@ -4,8 +4,7 @@ The agent can't fork them itself, because gRPC runs threads in it. So it keeps o
 program with the arguments `spawner NODE FD STARTED`. A request on FD names modules to import and carries two
 sockets: the worker's connection, and a *ticket*. The worker writes its pid to the ticket, and at the end its
 exit status; the spawner repeats that status, or names the signal. A request that begins with `load`
-instead of `fork` starts no worker, and is answered with `loaded`. Running agents rely on this across an
-upgrade.
+instead of `fork` carries only a ticket, starts no worker, and is answered with `loaded`.
 
 The spawner is told nothing but names of modules. Keys and callers' identities go straight to a worker, which
 also reads the settings anew.
@@ -105,12 +104,7 @@ class WorkerLauncher:
                 delay = every
                 with suppress(OSError), self._lock:  # the next operation tries again, and reports
                     if not (is_busy() or self._closed.is_set()):
-                        # A spawner of an older release forks even for `load`. That worker finds its
-                        # connection closed, and ends at once.
-                        closed_end, dead_connection = socket.socketpair()
-                        closed_end.close()
-                        with dead_connection:
-                            self._request("load", dead_connection)
+                        self._request(None)
 
         threading.Thread(target=check, name="spawner-check", daemon=True).start()
 
@@ -123,10 +117,10 @@ class WorkerLauncher:
         """
         with self._lock:
             self._needs.update(needs)
-            worker = self._request("fork", connection)
+            worker = self._request(connection)
             if worker:
                 return worker
-        # An upgrade is under way, or the installed release has no spawner.
+        # No spawner stays up to date while an installation keeps replacing our files.
         return self._run(connection.fileno(), str(connection.fileno()), self._node)
 
     def close(self) -> None:
@@ -142,17 +136,20 @@ class WorkerLauncher:
                 self._requests.close()
                 self._requests = None
 
-    def _request(self, verb: str, connection: socket.socket) -> ForkedWorker | None:
-        """Have a spawner that is up to date answer a request. Return the worker, if it has forked one."""
-        request = " ".join([verb, *self._needs]).encode()
+    def _request(self, connection: socket.socket | None) -> ForkedWorker | None:
+        """Have a spawner that is up to date load the modules, and fork a worker for `connection` if there is
+        one. Return that worker.
+        """
+        request = " ".join(["fork" if connection else "load", *self._needs]).encode()
+        connection_fds = [connection.fileno()] if connection else []
         for _attempt in range(2):  # the first spawner may be dead or out of date
             ticket, spawner_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
             reply = pid = b""
             with suppress(OSError):
                 with spawner_end:
-                    socket.send_fds(self._spawner(), [request], [connection.fileno(), spawner_end.fileno()])
+                    socket.send_fds(self._spawner(), [request], [*connection_fds, spawner_end.fileno()])
                 reply, _, pid = ticket.recv(_MESSAGE_BYTES).partition(b" ")
-            if reply == b"pid" and verb == "fork":
+            if reply == b"pid":
                 return ForkedWorker(int(pid), ticket)
             ticket.close()
             if reply:
@@ -268,12 +265,12 @@ def _fork_on_request(requests: socket.socket, loaded_modules: _LoadedModules) ->
         module_names = request.decode().split()[1:]
         if not loaded_modules.load(module_names):  # out of date, so the agent starts a new spawner
             return None
-        connection, ticket = fds
         if request.startswith(b"load"):
+            (ticket,) = fds
             _write_ticket(ticket, "loaded")
-            os.close(connection)
             os.close(ticket)
             continue
+        connection, ticket = fds
         gc.freeze()  # or a worker's collections would copy every page
         pid = os.fork()
         if pid == 0:

@@ -10,8 +10,8 @@ process whose threads are held.
 2. An operation takes the job's lock. Then it waits until `.lock.check` is free, for at most 2 s.
 3. A check that sees the job's lock held kills its helpers and exits. The watcher tries again soon.
 
-`take --pid` and commands of older releases don't wait, but the check still sees them and exits. A check holds
-no lock of the node, since an ordinary user's check runs in that user's cgroups, and can be frozen there.
+`take --pid` does not wait, but the check still sees it and exits. A check holds no lock of the node, since an
+ordinary user's check runs in that user's cgroups, and can be frozen there.
 """
 
 from __future__ import annotations

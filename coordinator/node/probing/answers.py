@@ -19,7 +19,6 @@ from typing import TypedDict
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.probing.prober import open_receiver
 from cw_snapshot.coordinator.node.probing.run import NodeProbeRun, NotProbingError
-from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ALWAYS_ON,
     ALWAYS_ON_FILE,
@@ -181,12 +180,3 @@ def _keep_probing(run: _OpenRun, plan: ProbeStartQuestion, ports: dict[str, int]
                     receiver.close()
         if run.closed.wait(_RESTART_SECONDS):
             return
-
-
-HANDLERS = {
-    probes.PROBE_OPEN: open_run,
-    probes.PROBE_START: start_run,
-    probes.PROBE_READ: read_run,
-    probes.PROBE_STOP: stop_run,
-}
-"""Only for a running agent of the older release 56b7c01c, which loads this file after an upgrade."""

@@ -70,7 +70,7 @@ def claim_slot(kind: str, owner: str | None = None) -> None:
     :raises LimitError: no slot is free.
     """
     fd = os.environ.pop(_CHANNEL, None)
-    if fd is None:  # an agent of an earlier release counts connections
+    if fd is None:  # no `ConnectionServer` has started this process
         return
     with socket.socket(fileno=int(fd)) as agent:
         agent.send(json.dumps([kind, owner]).encode())
@@ -236,7 +236,7 @@ class ConnectionServer:
             kind, owner = json.loads(channel.recv(_MESSAGE))
             refusal = None
             try:
-                if kind in self._limits.kinds:  # a later release may have more
+                if kind in self._limits.kinds:
                     self._advance(connection, self._limits.kinds[kind], owner or connection.caller)
             except LimitError as error:
                 refusal = error.fields

@@ -176,7 +176,7 @@ class RescueFolder:
         )
 
     def keep_plan(self, stored_plan: StoredReplayPlan) -> None:
-        # Only an excerpt has `parts`. In plan.json, an older agent would take it for a whole plan.
+        # Only an excerpt has `parts`. It has its own file, so that it never replaces a whole plan.
         with self.writing("excerpt.json" if "parts" in stored_plan else "plan.json") as file:
             file.write(json.dumps(stored_plan).encode())
 

@@ -7,19 +7,14 @@ forms:
 - A whole plan has lists for all ranks: `groups` and `tokens` by rank, the sorted `donors`, and `sources` by
   group. Only a plan that is `mirrored` uses the tokens, which identify the copies that `--mirror` has made.
 - An *excerpt* leaves those empty. It has `parts` instead, with a `RankPlan` for each of some ranks.
-
-A running agent of the older release 56b7c01c loads this folder after an upgrade, but keeps its own module of
-messages. So this folder imports newer names from that module only as types.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from cw_snapshot.coordinator.protocol.messages.same_step import RankPlan, StoredReplayPlan
+from cw_snapshot.coordinator.protocol.messages.same_step import RankPlan, StoredReplayPlan
 
 
 def parts_of(stored_plan: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPlan]:

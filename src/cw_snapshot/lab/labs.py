@@ -357,7 +357,6 @@ def _write(plan: LabTopology) -> None:
     folder = FOLDER / plan.name
     temporary = folder / "lab.json.new"
     record = asdict(plan)
-    # The routers get their own file: earlier releases read every lab's record, and fail at an unknown field.
     routers = {"leaves": record.pop("leaves"), "spines": record.pop("spines")}
     (folder / _ROUTERS).write_text(json.dumps(routers) + "\n")
     temporary.write_text(json.dumps({"schema": SCHEMA, **record}, indent=1) + "\n")

@@ -152,7 +152,7 @@ def test_a_new_spawner_imports_what_earlier_workers_needed(workers: WorkerLaunch
     assert first.end(0) == second.end(0) == 0
 
 
-def test_a_release_without_a_spawner(workers: WorkerLauncher, tmp_path: Path) -> None:
-    (tmp_path / "program.py").write_text(PROGRAM.replace("words[0] == spawning.SPAWNER", "False"))
+def test_a_worker_starts_although_no_spawner_stays(workers: WorkerLauncher, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(PROGRAM.replace('spawning.serve(words, main, ["release"])', "0"))
     cold = Started(workers)
     assert (cold.parent, cold.end(5)) == (os.getpid(), 5)
