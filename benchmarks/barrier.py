@@ -26,10 +26,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.lab import certificates
-from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.write.broker import LocalBroker
 
 NODES = (16, 256, 4096)
 PROCESSES = 2
@@ -64,13 +61,11 @@ def one(cluster: Cluster, epoch: int) -> tuple[float, float, float]:
     with cluster.connect(list(cluster.nodes)) as clients:
         answers_of(ask_all({node: client.describe for node, client in clients.items()}))
         begins = {
-            node: wire.Begin(
-                epoch=epoch, protocol=service.PROTOCOL, operation="bench", job="bench", take=wire.BeginTake()
-            )
+            node: wire.Begin(epoch=epoch, operation="bench", job="bench", take=wire.BeginTake())
             for node in clients
         }
         barrier = Barrier(epoch, clients, TAKE)
-        links = AgentTransport(clients, begins, LocalBroker(ChunkIndex(())))
+        links = AgentTransport(clients, begins)
         limits = deadlines.take_phases(timedelta(seconds=60))
         conductor = PhaseDriver(barrier, links, limits, lambda *_: None)
         done = conductor.run()

@@ -39,15 +39,21 @@ _TAKE_RESULTS: dict[Phase, dict[str, Any]] = {
     Phase.OPEN: {
         "predicted": dict.fromkeys(PredictionJson.__annotations__.keys() - {"rates"}, 0),
         "findings": [],
+        "outside_ends": [],
         "processes": 1,
         "record": None,
         "original": {"pid": 1, "starttime": 0, "boot": ""},
     },
+    Phase.SKELETON: {"unheld": [], "addresses": [], "unread_terminals": []},
     Phase.SHADOW: {"without_shadow": []},
     Phase.PAGES: {
         "manifest": "",
         "size": 0,
         "index": None,
+        "locations": None,
+        "metadata": None,
+        "findings": [],
+        "outside_ends": [],
         "stats": dict.fromkeys(WriteStatsJson.__annotations__, 0),
         "extra_memory_bytes": 0,
         "seconds": 0,
@@ -55,9 +61,16 @@ _TAKE_RESULTS: dict[Phase, dict[str, Any]] = {
 }
 """The least that the coordinator accepts as the result of each phase; also in the next table."""
 _RESTORE_RESULTS: dict[Phase, dict[str, Any]] = {
-    Phase.PLAN: {"findings": [], "files": []},
+    Phase.PLAN: {
+        "owner": 0,
+        "uids": [],
+        "findings": [],
+        "start_findings": [],
+        "files": [],
+        "later": {"checkpoints": [], "others": [], "unfinished": [], "has_checkpoints": False},
+    },
     Phase.PAGES: {"poured_bytes": 0},
-    Phase.GO: {"pid": 1},
+    Phase.GO: {"pid": 1, "log_begin": 0},
     Phase.COMPLETE: {"notes": [], "log": "", "init": 1},
 }
 

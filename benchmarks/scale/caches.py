@@ -15,7 +15,6 @@ from cw_snapshot.coordinator.dataplane.cache.peers import CacheServer
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.node.cache_service import copy_object
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.format.index import ChunkIndex
 from tests.support.coordinator.simulated import SimulatedNodes
 
 _PUTS, _PACK = 300, 32 << 20
@@ -64,7 +63,7 @@ def _messages(folder: Path, count: int) -> list[Cost]:
             nodes.taking() as (replication, pending, results),
             measured("cache messages of a take", "node", count) as take,
         ):
-            assert replication.replicate(pending, ChunkIndex(()), results), replication.why_not
+            assert replication.replicate(pending, results), replication.why_not
         take.transferred = nodes.message_bytes.total()
         with (
             measured("cache messages of a recovery", "node", count) as recovery,

@@ -15,11 +15,8 @@ That may take minutes, so the source's lanes have no time limit. The destination
 path within 15 s, and it then closes all connections.
 
 The source calls `accept` while the destination calls `connect`. Then it calls `probe` once, and `send` for
-each series of batches. The ends may be of different releases, so each learns the other's `peer_revision`:
-
-    0    There are always `_OLD_CONNECTIONS` connections, numbered as they arrive.
-    1    The destination chooses how many. On each, it gets `_FULL_PACKETS` and answers with a `JOIN`.
-    2    As 1, and a batch may have up to `LARGEST_BATCH` bytes.
+each series of batches. The destination chooses the number of connections. On each, it gets `_FULL_PACKETS`
+and answers with a `JOIN`.
 """
 
 from __future__ import annotations
@@ -61,10 +58,6 @@ from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 MIN_LANES = 4
 MAX_LANES = 48
 """The bounds of a tree's lanes, of which there is one for each core. A lane carries 1 to 3 GB/s."""
-_OLD_CONNECTIONS = 7
-"""The number of connections between two ends of which one has revision 0."""
-_REVISION = 3
-"""This release's revision of the protocol."""
 _PLACE = struct.Struct("<HH")
 """The body of a `JOIN`: the connection's number, and how many there are. Number 0 is for messages."""
 _FULL_PACKETS = bytes(32 << 10)
@@ -189,7 +182,6 @@ class PageStreamSender(_StreamEnd):
         self._lock = threading.Lock()
         """Guards the joining of connections."""
         self.batch_bytes = BATCH_BYTES
-        self.accepts_files = False
 
     @property
     def wire_bytes(self) -> int:
@@ -218,24 +210,18 @@ class PageStreamSender(_StreamEnd):
                 server.listener.close()
         self._set_lanes(self._lanes)
         control = self._joined[0]
-        self.accepts_files = self._lanes[0].connection.peer_revision >= 3
         self._control_lane.put(control)
         threading.Thread(target=self._watch, args=[control.link], daemon=True).start()
 
     def _shake_hands(self, caller: socket.socket) -> EncryptedConnection:
-        return EncryptedConnection(caller, self._key, HANDLING.size, HANDSHAKE, revision=_REVISION)
+        return EncryptedConnection(caller, self._key, HANDLING.size, HANDSHAKE)
 
     def _join(self, caller: socket.socket, connection: EncryptedConnection) -> None:
         """Register an authenticated connection. Once all have arrived, set `_lanes` and stop listening."""
         self._sockets.append(caller)
-        place = None
-        peer_sends_join = connection.peer_revision >= 1
-        if peer_sends_join:
-            connection.send(PROBE, _FULL_PACKETS)
-            place = receive_numbers(connection, JOIN, _PLACE)
+        connection.send(PROBE, _FULL_PACKETS)
+        number, count = receive_numbers(connection, JOIN, _PLACE)
         with self._lock:
-            # A destination of revision 0 sends no `JOIN`, so its connections are numbered as they arrive.
-            number, count = place or (len(self._joined), _OLD_CONNECTIONS)
             self._joined[int(number)] = PageLane(caller, connection)
             all_have_joined = count > 1 and self._joined.keys() == set(range(int(count)))
             if all_have_joined and not self._is_connected:
@@ -284,11 +270,9 @@ class PageStreamSender(_StreamEnd):
                 self.notes.append(f"no pages are sent from {address}: {why}")
         self._set_lanes([lane for lane in lanes if lane.address not in slow_addresses])
 
-        accepts_large_batches = lanes[0].connection.peer_revision >= 2
-        if accepts_large_batches:
-            lane_counts = Counter(lane.address for lane in self._lanes)
-            lane_rates = [rates[address] / lane_counts[address] for address in rates.keys() - slow_addresses]
-            self.batch_bytes = batch_bytes_for(min(lane_rates))
+        lane_counts = Counter(lane.address for lane in self._lanes)
+        lane_rates = [rates[address] / lane_counts[address] for address in rates.keys() - slow_addresses]
+        self.batch_bytes = batch_bytes_for(min(lane_rates))
         if slow_addresses:
             total_rate, _ = self._measure(self._lanes)
         return total_rate
@@ -444,17 +428,13 @@ class PageStreamReceiver(_StreamEnd):
         """Dial these paths in turn until all lanes and the control connection are open, and serve them."""
         opened = list(reached.values())
         usable = list(reached)
-        source_expects_join = opened[0].connection.peer_revision > 0
-        count = (
-            1 + len(usable) * lanes_for_each(len(usable), cores) if source_expects_join else _OLD_CONNECTIONS
-        )
+        count = 1 + len(usable) * lanes_for_each(len(usable), cores)
         try:
             while len(opened) < count:
                 path = usable[len(opened) % len(usable)]
                 opened.append(self._dial(path._replace(limit=limit), key, limit))
             for number, dialled in enumerate(opened):
-                if source_expects_join:
-                    dialled.connection.send(JOIN, _PLACE.pack(number, count))
+                dialled.connection.send(JOIN, _PLACE.pack(number, count))
                 threading.Thread(target=self._serve, args=[dialled], daemon=True).start()
         except OSError as error:
             raise self.fail(error, usable[len(opened) % len(usable)].host) from error
@@ -464,14 +444,13 @@ class PageStreamReceiver(_StreamEnd):
         link = self._register(
             socket.create_connection((path.host, path.port), path.limit.total_seconds(), local_address)
         )
-        connection = EncryptedConnection(link, key, LARGEST_BATCH, limit, dialled=True, revision=_REVISION)
-        if connection.peer_revision:
-            link.settimeout(limit.total_seconds())
-            try:
-                connection.receive()  # the source's `_FULL_PACKETS`
-            except TimeoutError as error:
-                raise TimeoutError("large packets don't arrive; compare the MTUs") from error
-            link.settimeout(None)
+        connection = EncryptedConnection(link, key, LARGEST_BATCH, limit, dialled=True)
+        link.settimeout(limit.total_seconds())
+        try:
+            connection.receive()  # the source's `_FULL_PACKETS`
+        except TimeoutError as error:
+            raise TimeoutError("large packets don't arrive; compare the MTUs") from error
+        link.settimeout(None)
         return _Dialled(path.host, connection)
 
     def _serve(self, lane: _Dialled) -> None:

@@ -13,7 +13,6 @@ import logging
 import os
 import threading
 import time
-from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import timedelta
@@ -47,7 +46,6 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheFill,
     CacheLook,
     CachePinning,
-    CachePut,
     CacheQuestion,
     CacheSettle,
 )
@@ -130,9 +128,7 @@ def answer(node: str, settings: Settings, question: CacheQuestion) -> CacheAnswe
     """
     if question["step"] == "look":
         return _look(node, settings, question)
-    if question["step"] == "put":
-        _put(node, settings, question)
-    elif question["step"] == "fill":
+    if question["step"] == "fill":
         _fill(node, settings, question)
     elif question["step"] == "pin":
         _pin(node, settings, question)
@@ -150,7 +146,7 @@ def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
     cache = NodeCache.of(node, settings)
     job = question["job"]
     with cache.locked():
-        entries = [_describe(entry, brief=question.get("brief", False)) for entry in cache.entries(job)]
+        entries = [_describe(entry) for entry in cache.entries(job)]
     server = _servers[node]
     key = server.key(job or "").hex()
     return {
@@ -158,36 +154,27 @@ def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
         "port": server.port,
         "key": key,
         "shelves": entries,
-        "knows_shares": True,
         # The scheduler promises a job's memory to the next job, so a save must not stay in a tmpfs.
         "keeps_saves": not on_tmpfs(cache.folder),
     }
 
 
-def _describe(entry: CacheEntry, *, brief: bool) -> CacheEntryJson:
-    """Describe an entry for the coordinator. `complete` lists the trees whose share lacks no object.
-
-    :param brief: list the single objects only for an entry that is pinned without shares.
+def _describe(entry: CacheEntry) -> CacheEntryJson:
+    """Describe an entry for the coordinator. `complete` lists the trees whose share lacks no object. Only
+    an entry that an earlier release has pinned without shares has its single objects listed.
     """
     document = entry.read_pin()
     pin = CachePin.from_json(document)
-    objects = entry.objects() if pin or not brief else {}
+    objects = entry.objects() if pin else {}
     shares = pin.shares if pin else {}
     return {
         "name": entry.name,
         "pin": document,
         "flags": entry.flags,
         "busy": entry.busy,
-        "objects": {} if brief and shares else objects,
+        "objects": {} if shares else objects,
         "complete": [tree for tree, share in shares.items() if is_complete(entry, share, objects)],
     }
-
-
-def _put(node: str, settings: Settings, question: CachePut) -> None:
-    """Store one repository object in this node's cache, in the entry of one take."""
-    entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
-    with entry.in_use():
-        entry.put(question["name"], b64decode(question["data"]))
 
 
 def _fill(node: str, settings: Settings, question: CacheFill) -> None:
@@ -224,7 +211,7 @@ def copy_object(
 
 
 def _pin(node: str, settings: Settings, question: CachePinning) -> None:
-    """Protect one take in this node's cache from eviction, provided that all the named repository objects are
+    """Protect one take in this node's cache from eviction, provided that all objects of the pin's shares are
     there.
     """
     entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
@@ -232,14 +219,13 @@ def _pin(node: str, settings: Settings, question: CachePinning) -> None:
         present_sizes = entry.objects()
         pin = CachePin.from_json(question["pin"])
         shares = pin.shares.values() if pin else ()
-        missing = set(question["names"]) - present_sizes.keys()
-        missing |= {listing_of(share) for share in shares if not is_complete(entry, share, present_sizes)}
+        missing = {listing_of(share) for share in shares if not is_complete(entry, share, present_sizes)}
         if missing:
             raise ObjectMissingError(name=min(missing), store="the cache")
         if question["partner"]:
             entry.set_flag(PARTNER)
         if "upload_to" in question:  # first, so that no pinned save lacks it
-            UploadOrder(question["upload_to"], question.get("incarnation", 0)).write(entry)
+            UploadOrder(question["upload_to"], question["incarnation"]).write(entry)
         entry.pin(question["pin"])
     if "upload_to" in question:
         uploaders.start_missing(node, settings)

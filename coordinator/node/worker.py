@@ -64,6 +64,7 @@ from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey
 from cw_snapshot.storage.format.compression import Compression
+from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.records.operation_types import OperationDetails
@@ -94,7 +95,7 @@ def participant_of(
         settings_for(begin, settings),
         user_tree_store(settings.state_dir, begin.tree, caller_context.ordinary_uid()),
         partial(Repository.open, begin.repository, keys),
-        worker.broker,
+        RefusingBroker(),
         worker.progress,
         op,
         name=f"{op.id}.{worker.node}.{begin.tree}",  # nodes of a lab share /dev/shm

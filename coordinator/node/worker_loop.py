@@ -37,7 +37,6 @@ from cw_snapshot.coordinator.protocol.wire import phase_types, remote_errors
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.errors import CwError
 from cw_snapshot.errors.handling import Blame
-from cw_snapshot.legacy.coordinator_claims import WireBroker
 
 _log = logging.getLogger(__name__)
 _UNREACHABLE = "the coordinator can't be reached any more"
@@ -72,8 +71,6 @@ class OperationWorker:
         self._progress_due = 0.0
         self._others_advanced_at = 0.0
         """When the coordinator last said that other trees make progress."""
-        self.broker = WireBroker(self.send)
-        """Sends the coordinator a take's *claims*, which ask whether this tree is to store a chunk."""
         self.repeats = UploadRepeats()
         self._group: GroupMember | None = None
 
@@ -94,8 +91,8 @@ class OperationWorker:
         self._frames.send(message)
 
     def join_group(self, request: GroupRequest, tree: int) -> GroupMember:
-        """Return the broker for a take in which a group of trees answers its own claims, in place of the
-        coordinator. Call this before :meth:`run`.
+        """Return the broker that tells a take which chunks its group leaves to this tree. Call this before
+        :meth:`run`.
         """
         self._group = GroupMember(request, tree)
         if self._group.port:
@@ -135,17 +132,14 @@ class OperationWorker:
 
     def listen(self, participant: Participant) -> None:
         """Read the coordinator's messages, and pass each to the thread that waits for it. This runs in its
-        own thread, because a running phase needs some of them, such as the answers to which node stores a
-        chunk.
+        own thread, because a running phase needs some of them, such as the replies for :meth:`exchange`.
         """
         while True:
             message = self._frames.receive(wire.ToNode())
             if message is None:
                 break
             kind = message.WhichOneof("body")
-            if kind == "claims":
-                self.broker.deliver(message.claims)
-            elif kind == "claims_port" and self._group:
+            if kind == "claims_port" and self._group:
                 self._group.connect(message.claims_port)
             elif kind == "others_advance":
                 self._others_advanced_at = runtime.monotonic()
@@ -162,7 +156,7 @@ class OperationWorker:
         command = message.command
         try:
             phase = Phase(command.phase)
-        except ValueError as error:  # this release does not know the phase
+        except ValueError as error:  # if this thread ended, the worker would wait for ever
             log_dropped(error)
             phase = Phase.ABORT
         if command.epoch == self._barrier.epoch:
@@ -176,7 +170,6 @@ class OperationWorker:
         """Wake whatever waits for the coordinator or for other nodes, so that a running phase fails."""
         self._why_abandoned = self._why_abandoned or why
         self.repeats.abandoned = True
-        self.broker.disconnect()
         if self._group:
             self._group.close()
         self._replies.put(_NO_REPLY)

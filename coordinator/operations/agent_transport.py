@@ -2,8 +2,7 @@
 through a relay, and one queue that collects the messages from all of them.
 
 Each stream starts with a `Begin`, which holds the participant's request. The coordinator then sends a command
-for each phase, and the participant answers with a *vote*: yes with its result, or no with its error. In a
-take it may also send *claims*, which ask whether it is the one to upload certain chunks.
+for each phase, and the participant answers with a *vote*: yes with its result, or no with its error.
 
 A *relay* is an agent that carries the streams of many nodes of a large job (docs/internals/relays.md). All
 streams are served in the event loop's thread. The caller's thread reads `inbox`.
@@ -39,8 +38,6 @@ from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.coordinator.protocol.wire.phase_types import check_result
 from cw_snapshot.errors import CwError, InternalError
-from cw_snapshot.legacy.coordinator_claims import answer_claim
-from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.relay.link import RelayedStream, RelayLink
@@ -52,8 +49,6 @@ class AgentTransport(Transport):
     """The coordinator's gRPC streams to the participants of one operation, by participant name.
 
     :param begins: the first message for each participant, which holds its request.
-    :param broker: answers the claims of the trees that are in no group. A group is a set of trees that
-        deduplicate among themselves, and its first tree answers their claims.
     :param shared: large fields that belong to every `Begin`. A relay gets them only once.
     """
 
@@ -61,14 +56,12 @@ class AgentTransport(Transport):
         self,
         clients: Mapping[str, AgentClient],
         begins: Mapping[str, wire.Begin],
-        broker: ChunkBroker,
         shared: wire.Begin | None = None,
     ) -> None:
         self.inbox: runtime.Queue[InboxMessage] = runtime.new_queue()
         any_begin = next(iter(begins.values()))
         self.epoch = any_begin.epoch
         """The operation's number, by which agents refuse the commands of earlier operations on the job."""
-        self._broker = broker
         self._begins = begins
         self._is_migration = any_begin.HasField("move")
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None] | RelayedStream] = {}
@@ -226,13 +219,11 @@ class AgentTransport(Transport):
             report = _parse_report(message.question, participant)
             self.inbox.put(InboxMessage(participant, RoundReport(report)))
         elif kind == "claims_port":
-            # The first tree of a group announces the port at which it answers the others' claims.
+            # The trees of a group deduplicate among themselves. The first announces the port at which it
+            # tells the others who stores a chunk.
             port = wire.ToNode(claims_port=message.claims_port)
             for other in self._rest_of_group[participant]:
                 self._outboxes[other].put_nowait(port)
-        elif kind == "claim":
-            claims = answer_claim(self._broker, message.claim)
-            self._outboxes[participant].put_nowait(wire.ToNode(claims=claims))
 
 
 def _parse_report(text: str, participant: str) -> QuiesceReport:

@@ -60,9 +60,8 @@ from cw_snapshot.coordinator.protocol.messages.topics import TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addresses, without_job_addresses
+from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addresses
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
-from cw_snapshot.coordinator.protocol.wire.service import GROUPS_PROTOCOL, NCCL_PROTOCOL
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.epochs import Epochs
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
@@ -76,8 +75,6 @@ from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.network.tcp.digests import ConnectionEnd
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.interfaces import ChunkBroker
-from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
@@ -161,7 +158,6 @@ class ClusterExecutor(Executor):
             tree: (self.agents.clients[node], TreeQuestion(job=job, tree=tree))
             for tree, node in enumerate(nodes)
         }
-        # An older agent doesn't know the topic, and answers with an error.
         answers = ask_each(topics.SOCKETS, questions, only_reads=True).values()
         return max((answer["sockets"] for answer in answers if not isinstance(answer, CwError)), default=0)
 
@@ -170,13 +166,10 @@ class ClusterExecutor(Executor):
         nodes: Sequence[str],
         node_requests: Sequence[NodeRequest],
         repository: Repository | None,
-        broker: ChunkBroker,
         *,
         gpu: bool,
     ) -> Transport:
-        return self.open_named_transport(
-            participant_names(nodes), nodes, node_requests, repository, broker, gpu=gpu
-        )
+        return self.open_named_transport(participant_names(nodes), nodes, node_requests, repository, gpu=gpu)
 
     def open_named_transport(
         self,
@@ -184,7 +177,6 @@ class ClusterExecutor(Executor):
         nodes: Sequence[str],
         node_requests: Sequence[NodeRequest],
         repository: Repository | None = None,
-        broker: ChunkBroker | None = None,
         *,
         gpu: bool = False,
     ) -> AgentTransport:
@@ -192,7 +184,6 @@ class ClusterExecutor(Executor):
         the streams. Unlike in :meth:`open_transport`, the caller chooses the participants' names.
         """
         job = node_requests[0].job
-        broker = broker or RefusingBroker()
         self.connect(job, nodes)
         common = wire.Begin(
             epoch=self._next_epoch(job),
@@ -202,33 +193,24 @@ class ClusterExecutor(Executor):
 
         # The job's table of addresses is large and the same for all trees, so it is sent separately.
         shared = wire.Begin()
-        if isinstance(node_requests[0], NodeRestoreRequest) and self.agents.all_speak(GROUPS_PROTOCOL):
-            common.protocol = GROUPS_PROTOCOL
-            restores = cast("Sequence[NodeRestoreRequest]", node_requests)
-            shared.restore.job_addresses = encode_job_addresses(restores[0])
-            node_requests = [without_job_addresses(restore) for restore in restores]
+        if isinstance(node_requests[0], NodeRestoreRequest):
+            shared.restore.job_addresses = encode_job_addresses(node_requests[0])
         begins = {
             participant: to_wire(node_request, self.settings, gpu=gpu)
             for participant, node_request in zip(participants, node_requests, strict=True)
         }
-        for begin, node, request in zip(begins.values(), nodes, node_requests, strict=True):
+        for begin, request in zip(begins.values(), node_requests, strict=True):
             begin.MergeFrom(common)
             if isinstance(repository, CachedRepository) and isinstance(request, NodeRestoreRequest):
-                # Tell the node which caches have its tree's data. A newer agent also understands shares,
-                # which are the parts of a cached snapshot by tree.
-                knows_shares = self.agents.facts[node].protocol >= GROUPS_PROTOCOL
-                locations = repository.cache_locations(
-                    request.snapshot, request.manifest, knows_shares=knows_shares
-                )
+                # Tell the node which caches have its tree's data.
+                locations = repository.cache_locations(request.snapshot, request.manifest)
                 begin.restore.whereabouts = json.dumps(locations.to_json())
-        self.agents.require_protocol(nodes, max(begin.protocol for begin in begins.values()))
         self._transport = AgentTransport(
             {
                 participant: self.agents.clients[node]
                 for participant, node in zip(participants, nodes, strict=True)
             },
             begins,
-            broker,
             shared,
         )
         return self._transport
@@ -305,15 +287,9 @@ class ClusterExecutor(Executor):
         assert self._transport is not None
         self._transport.attach_inputs(inputs)
 
-    def claims_in_groups(self, job: str) -> bool:
-        return self.connect(job, self.nodes).all_speak(GROUPS_PROTOCOL)
-
     def group_request(self, trees: Sequence[int]) -> GroupRequest:
         host = self.cluster.host(self.nodes[trees[0]])
         return GroupRequest(tuple(trees), host, runtime.token_bytes(32))
-
-    def supports_nccl(self, job: str) -> bool:
-        return self.connect(job, self.nodes).all_speak(NCCL_PROTOCOL)
 
     def expected_durable(self, request: TakeRequest) -> float | None:
         return last_durable_seconds(self.settings.state_dir, request.job)
@@ -510,7 +486,6 @@ class ClusterExecutor(Executor):
         :param withdrawals: gets the function that withdraws the lease.
         """
         assert self._transport is not None
-        self.agents.require_protocol(job.nodes, leases.PROTOCOL)
         job = replace(job, witnesses=for_new_lease(job, self.cluster, self.settings, lambda: awake))
         quorum = self._held.enter_context(quorum_of(job.id, with_witnesses_of(job, self.cluster)))
         lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)

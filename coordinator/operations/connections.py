@@ -32,11 +32,11 @@ class LateOutsideConnectionError(CwError):
 
 def reported_ends(dumps: Iterable[DumpedConnections]) -> list[InTransitEnd]:
     """Return the TCP connection ends that criu could not dump, since no descriptor holds them (not yet
-    accepted, or closed). Older agents report none.
+    accepted, or closed).
 
     :param dumps: the participants' results of SKELETON.
     """
-    return [InTransitEnd(*fields) for dump in dumps for fields in dump.get("unheld", ())]
+    return [InTransitEnd(*fields) for dump in dumps for fields in dump["unheld"]]
 
 
 def ends_by_participant(dumps: Mapping[str, DumpedConnections]) -> dict[str, ShadowInput]:
@@ -50,7 +50,7 @@ def ends_by_participant(dumps: Mapping[str, DumpedConnections]) -> dict[str, Sha
     inputs: dict[str, ShadowInput] = {}
     for participant, dump in dumps.items():
         ends: list[InTransitEnd] = []
-        for address in dump.get("addresses", ()):
+        for address in dump["addresses"]:
             ends += ends_by_remote.get(address, ())
         if ends:
             inputs[participant] = {"unheld": ends}

@@ -46,7 +46,6 @@ from cw_snapshot.snapshot.network.tcp import digests, in_transit
 from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
@@ -204,14 +203,11 @@ class Executor(ABC):
         nodes: Sequence[str],
         node_requests: Sequence[NodeRequest],
         repository: Repository | None,
-        broker: ChunkBroker,
         *,
         gpu: bool,
     ) -> Transport:
         """Send `node_requests[i]` to `nodes[i]`, and return the transport through which the coordinator then
         talks to those participants. `repository` may be None only for `take --plan`.
-
-        :param broker: decides which tree uploads a chunk that several have.
         """
 
     def before_phase(self, phase: Phase) -> None:  # noqa: B027
@@ -262,7 +258,7 @@ class Executor(ABC):
         ends = connections.reported_ends(dumps.values())
         if not ends:
             return []
-        addresses = {address for dump in dumps.values() for address in dump.get("addresses", ())}
+        addresses = {address for dump in dumps.values() for address in dump["addresses"]}
         doubtful_ends = connections.of_departed_clients(ends, addresses | self._node_addresses())
         if doubtful_ends and not force:
             hint = "if those clients are not part of the job, --force leaves their connections out"
@@ -280,7 +276,7 @@ class Executor(ABC):
 
         :param resumed: what each participant has reported at the end of its pause.
         """
-        # An older agent sends no digest, and has reported all its connections. Then the others must too.
+        # A job's only tree sends no digest.
         if all("connections" in result for result in resumed.values()):
             unbalanced = digests.unbalanced_counters(result["connections"] for result in resumed.values())
             self._attach_inputs(dict.fromkeys(resumed, PagesInput(unbalanced=unbalanced)))
@@ -307,19 +303,9 @@ class Executor(ABC):
         """Return the bytes that the record of a job on nodes adds to a commit."""
         return 0
 
-    def claims_in_groups(self, job: str) -> bool:
-        """Return whether groups of trees decide who uploads a chunk. If not, the coordinator does."""
-        return False
-
     def group_request(self, trees: Sequence[int]) -> GroupRequest:
-        """Return what a group's trees need to reach its first tree. Requires :meth:`claims_in_groups`."""
+        """Return what a group's trees need to reach its first tree. Only a cluster has groups."""
         raise NotImplementedError
-
-    def supports_nccl(self, job: str) -> bool:
-        """Return whether all nodes can destroy and recreate NCCL communicators. If not, they refuse jobs that
-        have any.
-        """
-        return True
 
     @property
     def tree_report(self) -> TreeTakeReport | None:

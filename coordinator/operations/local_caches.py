@@ -41,7 +41,7 @@ def through_caches(
             context, repository=lambda: Repository(write_behind(), config, key), behind=write_behind
         )
     if isinstance(request, NodeRestoreRequest) and isinstance(repository, CachedRepository):
-        locations = repository.cache_locations(request.snapshot, request.manifest, knows_shares=True)
+        locations = repository.cache_locations(request.snapshot, request.manifest)
         open_caches = partial(
             NearestFirstBackend, repository_url(settings), locations, agent_cache.node, agent_cache.cache
         )

@@ -47,7 +47,6 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.write.broker import LocalBroker
 
 if TYPE_CHECKING:
@@ -161,7 +160,6 @@ class LocalExecutor(Executor):
         nodes: Sequence[str],
         node_requests: Sequence[NodeRequest],
         repository: Repository | None,
-        broker: ChunkBroker,
         *,
         gpu: bool,
     ) -> Transport:
@@ -178,7 +176,7 @@ class LocalExecutor(Executor):
             settings=self.settings,
             store=self.store,
             repository=get_repository,
-            broker=broker,
+            broker=LocalBroker(ChunkIndex(())),
             progress=progress,
             op=self.op,
             name=operation_id,
@@ -242,11 +240,7 @@ class LocalExecutor(Executor):
         try:
             # This only creates the participant, `_take`, whose dry run gives the prediction.
             self.open_transport(
-                self.nodes,
-                [request.node_request(plan_only=True)],
-                repository=None,
-                broker=LocalBroker(ChunkIndex(())),
-                gpu=False,
+                self.nodes, [request.node_request(plan_only=True)], repository=None, gpu=False
             )
             predicted = self._take.plan()["predicted"]
             return float(predicted["durable_seconds"]) if predicted else None

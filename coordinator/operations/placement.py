@@ -278,7 +278,7 @@ def place(
     for node in nodes:
         not_redirected |= _all_addresses(interfaces[node]) | _all_addresses(management.get(node, {}))
     # An old management address is redirected only if the job has connected to it. Otherwise the job may
-    # still need the old node at that address, and under an older agent so may every process of the new node.
+    # still need the old node at that address.
     old_management = {address for tree in old for address in _all_addresses(tree.management)}
     not_redirected |= old_management.difference(*(tree.hosts("remote") for tree in old))
     targets = {address: peers.get(to, to) for address, to in former_at_take.items()} | peers

@@ -146,7 +146,7 @@ class TakeReport:
     @property
     def communicators(self) -> str | None:
         """Whether NCCL's communicators were `kept` or `recreated`. All trees do the same. None if the job has
-        none, or if its agents are too old to say.
+        none.
         """
         for facts in self.node_facts.values():
             if facts.get("communicators"):

@@ -47,7 +47,6 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.records.operation_types import OperationDetails
@@ -217,7 +216,6 @@ def _node_requests(
             snapshot=commit.snapshot,
             manifest=node.ref,
             incarnation=placed.incarnation,
-            # These fields travel in the tree's record, which older agents accept with any fields.
             record={
                 **records[tree],
                 "start": start,
@@ -256,15 +254,11 @@ def _run_phases(
             plans = driver.result.results(restore_messages.PLAN)
             later_files.read_plans(plans)
             if later_files.entries or later_files.has_checkpoints:
-                # An older agent does not search for later files, so its plan lacks the key.
-                searchers = [name for name, plan in plans.items() if "later" in plan]
-                transport.attach_inputs(dict.fromkeys(searchers, later_files.node_input()))
+                transport.attach_inputs(dict.fromkeys(plans, later_files.node_input()))
         if phase is Phase.GO:
             defer_signals()  # once the job runs, no signal kills it again
 
-    transport = executor.open_transport(
-        placed.nodes, node_requests, repository, RefusingBroker(), gpu=placed.gpu
-    )
+    transport = executor.open_transport(placed.nodes, node_requests, repository, gpu=placed.gpu)
     barrier = Barrier(transport.epoch, participant_names(placed.nodes), node_requests[0].phases)
     driver = PhaseDriver(barrier, transport, deadlines.restore_phases(gpu=placed.gpu), executor.bytes_done)
     return driver.run_to_end(before_phase, conclude=lambda _: True, settling=deadlines.GIVE_UP)

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
 from cw_snapshot.coordinator.host import runtime
@@ -50,7 +50,13 @@ from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
-from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreviousTree
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
+from cw_snapshot.coordinator.protocol.messages.take import (
+    PauseEndResult,
+    PreviousTree,
+    TakenTree,
+    TreeReportJson,
+)
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.records.jobs.local import check_name
@@ -59,9 +65,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn
+from cw_snapshot.storage.write.safe_commit import NodeChecks
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
@@ -116,24 +120,26 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
     without stopping it.
     """
     with executor.session("plan", request.job, None, NoProgress()):
-        driver = _send_requests(request, executor, repository=None, index=ChunkIndex(()))
+        driver = _send_requests(request, executor, repository=None)
         done = driver.run_to_end(executor.before_phase, conclude=lambda _: False, settling=deadlines.GIVE_UP)
         executor.raise_take_failure(done, snapshot="")
         repository_refusals = executor.repository_findings()
-    plans = {name: done.results(take_messages.PLAN)[name] for name in participant_names(executor.nodes)}
+    results = done.results(take_messages.PLAN)
+    ends = {name: result["outside_ends"] for name, result in results.items()}
+    plans = {
+        name: cast(TreeReportJson, _without(results[name], "outside_ends"))
+        for name in participant_names(executor.nodes)
+    }
     if any("planned_copy" in plan for plan in plans.values()):
         from cw_snapshot.coordinator.operations.on_nodes.planned_copies import add_up_copies
 
         plans = add_up_copies(plans)
     all_findings = {name: plan["findings"] for name, plan in plans.items()}
-    ends = {name: plan.get("outside_ends", []) for name, plan in plans.items()}
     findings = executor.filter_findings(request.job, all_findings, ends)
     for name, node in zip(plans, executor.nodes, strict=True):
         if node in repository_refusals:
             findings[name].append(repository_refusals[node].to_json())
     plans = {name: {**plan, "findings": findings[name]} for name, plan in plans.items()}
-    for plan in plans.values():
-        plan.pop("outside_ends", None)  # not for the user
     return TakePlan(request.job, plans, executor.tree_report)
 
 
@@ -141,15 +147,13 @@ def _send_requests(
     request: TakeRequest,
     executor: Executor,
     repository: Repository | None,
-    index: ChunkIndex,
     cache_entry: str = "",
     groups: Sequence[Sequence[int]] = (),
-    previous: Sequence[PreviousTree] = (),
+    previous: Sequence[PreviousTree | None] = (),
 ) -> PhaseDriver:
     """Send the take's requests to the nodes, and return the driver of its phases. Without a repository it is
     a dry run.
 
-    :param index: the stored chunks, if the coordinator decides who uploads; else empty.
     :param cache_entry: the name under which the nodes cache the take (their `shelf`); empty for no cache.
     :param previous: each tree's part of the previous snapshot, whose chunks need no upload.
     """
@@ -167,7 +171,7 @@ def _send_requests(
     for group in map(executor.group_request, groups):
         for tree in group.trees:
             node_requests[tree] = replace(node_requests[tree], group=group)
-    if request.gpu and executor.supports_nccl(request.job):
+    if request.gpu:
         node_requests = [
             replace(node_request, nccl=executor.settings.nccl_timeout) for node_request in node_requests
         ]
@@ -175,9 +179,7 @@ def _send_requests(
     step_wait = deadlines.step_wait(executor.settings.step_wait, stop=request.stop)
     search = QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout))
     rounds = QuiesceRounds(search, step_wait)
-    transport = executor.open_transport(
-        executor.nodes, node_requests, repository, LocalBroker(index), gpu=request.gpu
-    )
+    transport = executor.open_transport(executor.nodes, node_requests, repository, gpu=request.gpu)
     barrier = Barrier(transport.epoch, participant_names(executor.nodes), node_requests[0].phases)
     pause = deadlines.pause(executor.settings.pause_limit, stop=request.stop)
     limits = deadlines.take_phases(pause, gpu=request.gpu)
@@ -202,23 +204,19 @@ def _take(
     last_commit = previous_snapshot(request, executor, repository)
     # This notes the time, so it must be created before any node begins.
     checks = NodeChecks()
-    groups = deduplication_groups(request.job, executor, last_commit)
-    # The nodes look up which chunks are stored already. If an agent is too old for that, there are no groups,
-    # and the coordinator needs the repository's index.
-    nodes_find_chunks = bool(groups) or not executor.in_cluster
-    index = ChunkIndex(()) if nodes_find_chunks else repository.load_index()
-    previous = previous_trees(last_commit, len(executor.nodes), groups) if nodes_find_chunks else []
+    groups = deduplication_groups(executor, last_commit)
+    previous = previous_trees(last_commit, len(executor.nodes), groups)
+
     caches = executor.replication(repository, last_commit, report.notes)
     cached_save = _choose_cached_save(request, caches)
     # `why_not` is the reason why this snapshot can't be cached on two nodes, or empty.
     is_replicated = caches and not (caches.why_not or request.stop)
     # Without an entry, the nodes write straight to the repository.
     cache_entry = caches.entry if caches and (cached_save or is_replicated) else ""
-    driver = _send_requests(request, executor, repository, index, cache_entry, groups, previous)
+    driver = _send_requests(request, executor, repository, cache_entry, groups, previous)
     report.local = executor.tree_report
     attempt.conducted = driver.result
 
-    relied_on = checks if nodes_find_chunks else index
     steps = _TakeSteps(
         request,
         executor,
@@ -230,8 +228,7 @@ def _take(
         cached_save,
         gate,
         groups,
-        index,
-        relied_on,
+        checks,
     )
     done = driver.run_to_end(steps.before_phase, steps.conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends = done.times
@@ -286,8 +283,7 @@ class _TakeSteps:
     cached_save: CachedSave | None
     gate: GpuTakeAdmission
     groups: Sequence[Sequence[int]]
-    index: ChunkIndex
-    relied_on: ReliedOn
+    checks: NodeChecks
     _commit: Commit | None = None
     _is_size_checked: bool = False
 
@@ -315,7 +311,7 @@ class _TakeSteps:
     def _check_commit_size(self) -> None:
         records = [tree["record"] for tree in self.done.results(take_messages.OPEN).values()]
         if not records:  # with GPUs, OPEN is in the pause
-            records = [tree.get("record") for tree in self.done.results(take_messages.PREPARED).values()]
+            records = [tree["record"] for tree in self.done.results(take_messages.PREPARED).values()]
         refuse_large_commit(records, self.executor.record_size(self.request.job))
 
     def _check_dumps(self) -> None:
@@ -331,7 +327,7 @@ class _TakeSteps:
         assert self.caches is not None and executor.op is not None
         executor.stage("replicate")
         commit = self.build_commit_once()
-        is_recoverable = self.caches.replicate(commit, self.index, self.done.results(take_messages.PAGES))
+        is_recoverable = self.caches.replicate(commit, self.done.results(take_messages.PAGES))
         if is_recoverable:
             self.report.recoverable_seconds = round(runtime.monotonic() - executor.begun, 3)
             executor.op.recoverable(commit.snapshot, self.report.recoverable_seconds)
@@ -379,12 +375,11 @@ class _TakeSteps:
         executor.stage("commit")
         # The snapshot reuses stored chunks, which may have been marked for deletion meanwhile. So the commit
         # needs to know when the nodes last read those marks, and whether they found all their packs.
-        if isinstance(self.relied_on, NodeChecks):
-            trees = (done.results(take_messages.UPLOAD) or done.results(take_messages.PAGES)).values()
-            self.relied_on.note_unmarked(tree.get("unmarked_after", 0.0) for tree in trees)
-            self.relied_on.packs_exist = all(tree.get("packs_exist") for tree in trees)
+        trees = (done.results(take_messages.UPLOAD) or done.results(take_messages.PAGES)).values()
+        self.checks.note_unmarked(tree["unmarked_after"] for tree in trees)
+        self.checks.packs_exist = all(tree["packs_exist"] for tree in trees)
         self.report.snapshot = write_commit(
-            self.repository, self.relied_on, self.build_commit_once(), keep_id=self.caches is not None
+            self.repository, self.checks, self.build_commit_once(), keep_id=self.caches is not None
         )
         self.report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
 
@@ -425,6 +420,11 @@ def _finish_stop(request: TakeRequest, executor: Executor, done: OperationResult
     report.stopped_job = not survivor_notes
 
 
+def _without(result: JsonObject, *keys: str) -> JsonObject:
+    """Return a participant's result without keys that only the coordinator needs, and no user."""
+    return {key: value for key, value in result.items() if key not in keys}
+
+
 def _pause_end(done: OperationResult, participant: str) -> PauseEndResult:
     """Return what a participant has reported in the phases in which its tree resumed."""
     resumed: PauseEndResult = {}
@@ -438,16 +438,12 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     names = participant_names(executor.nodes)
     opened = done.results(take_messages.OPEN)
     stored = done.results(take_messages.PAGES)
-    all_findings = {name: opened[name]["findings"] + stored[name].get("findings", []) for name in names}
-    ends = {
-        name: opened[name].get("outside_ends", []) + stored[name].get("outside_ends", []) for name in names
-    }
+    all_findings = {name: opened[name]["findings"] + stored[name]["findings"] for name in names}
+    ends = {name: opened[name]["outside_ends"] + stored[name]["outside_ends"] for name in names}
     findings = executor.filter_findings(request.job, all_findings, ends)
     for name in names:
-        report.node_facts[name] = {**opened[name], **stored[name], "findings": findings[name]}
-        report.node_facts[name].pop("share", None)  # only for the caches
-        report.node_facts[name].pop("unmarked_after", None)  # only for the commit's check
-        report.node_facts[name].pop("outside_ends", None)
+        facts = {**opened[name], **stored[name], "findings": findings[name]}
+        report.node_facts[name] = cast(TakenTree, _without(facts, "share", "unmarked_after", "outside_ends"))
         resumed = _pause_end(done, name)
         report.node_times[name] = resumed["times"]
         if report.local is None:  # a local report has these notes among its findings

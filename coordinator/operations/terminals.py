@@ -35,7 +35,7 @@ def repeat_if_unread(dumps: Iterable[DumpResult], attempt: Attempt, *, gpu: bool
 
     :param ends_job: only the dump would be left of the tree, so the operation must never go on.
     """
-    terminals = [terminal for dump in dumps for terminal in dump.get("unread_terminals", ())]
+    terminals = [terminal for dump in dumps for terminal in dump["unread_terminals"]]
     repeated = any(earlier["code"] == TerminalInUseError.code for earlier in attempt.earlier)
     is_last = len(attempt.earlier) + 1 == ATTEMPTS
     is_worth_repeating = not (gpu or repeated or is_last)

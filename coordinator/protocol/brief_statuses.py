@@ -34,23 +34,19 @@ def brief_of(statuses: Sequence[RankStatus]) -> BriefStatuses:
 class StatusReporter:
     """Makes one node's reports.
 
-    :param known: the statuses that the coordinator has kept; None if it is too old to keep any.
+    :param known: the statuses that the coordinator has kept.
     """
 
-    def __init__(self, known: Sequence[RankStatus] | None) -> None:
-        self._reported_stable_fields = None if known is None else _stable_fields(known)
+    def __init__(self, known: Sequence[RankStatus]) -> None:
+        self._reported_stable_fields = _stable_fields(known)
 
     def report(self, statuses: list[RankStatus]) -> QuiesceReport:
-        """Return a brief report if that says it all, and otherwise the whole statuses. In both, `joins_ids`
-        only tells the coordinator that this release understands `RankReply.ids`.
-        """
+        """Return a brief report if that says it all, and otherwise the whole statuses."""
         stable_fields = _stable_fields(statuses)
         if stable_fields == self._reported_stable_fields:
-            return {"brief": brief_of(statuses), "joins_ids": True}
-        coordinator_keeps_statuses = self._reported_stable_fields is not None
-        if coordinator_keeps_statuses:
-            self._reported_stable_fields = stable_fields
-        return {"statuses": statuses, "joins_ids": True}
+            return {"brief": brief_of(statuses)}
+        self._reported_stable_fields = stable_fields
+        return {"statuses": statuses}
 
 
 def _stable_fields(statuses: Sequence[RankStatus]) -> list[dict[str, object]]:

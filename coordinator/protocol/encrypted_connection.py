@@ -69,20 +69,11 @@ class EncryptedConnection:
     :param most: the largest frame to accept, in bytes.
     :param handshake: time limit for each step in which both ends prove that they have the key.
     :param dialled: true at exactly one end.
-    :param revision: a number up to 255 that tells the other end which messages this one knows. It is the type
-        of the first frame, which older releases send as 0 and ignore.
     :raises OSError: from every method; the connection is useless afterwards.
     """
 
     def __init__(
-        self,
-        link: socket.socket,
-        key: bytes,
-        most: int,
-        handshake: timedelta,
-        *,
-        dialled: bool = False,
-        revision: int = 0,
+        self, link: socket.socket, key: bytes, most: int, handshake: timedelta, *, dialled: bool = False
     ) -> None:
         self._link = link
         self._max_frame_bytes = most
@@ -108,8 +99,8 @@ class EncryptedConnection:
         self._receive_cipher = to_dialler if dialled else from_dialler
 
         # One empty frame in each direction proves that both ends have the key.
-        self.send(revision, b"")
-        self.peer_revision, _ = self.receive()
+        self.send(0, b"")
+        self.receive()
         link.settimeout(None)
 
     def send(self, kind: int, data: bytes | memoryview) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 
 from cw_snapshot.coordinator.protocol.messages.quiesce import RankStatus
 
-_NOT_ASKED = "it was started without --keep-communicators, or its agent is too old for that"
+_NOT_ASKED = "it was started without --keep-communicators"
 _LONGEST_REASON = 200
 
 

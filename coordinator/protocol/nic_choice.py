@@ -35,7 +35,6 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     QuiesceReply,
     QuiesceReport,
     RankGroupJson,
-    RankReply,
 )
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.protocol.step_end import StepEndSearch
@@ -43,11 +42,6 @@ from cw_snapshot.coordinator.protocol.step_end import StepEndSearch
 DEFAULT_NIC = ""
 """A placeholder for a NIC's name that means: keep the address that NCCL itself chose for setting up
 communicators.
-"""
-BUSY_REPORT: QuiesceReport = {"statuses": [{"pid": 0, "busy": True, "comms": [], "counts": {}}]}
-"""A made-up status of a rank that is inside an NCCL call, for compatibility with coordinators too old to test
-NICs before a take. A node adds it to its first report, which lists its NICs. An old coordinator sees only the
-busy rank, and asks again instead of failing.
 """
 _MAX_REASONS = 8
 
@@ -67,8 +61,6 @@ class _RankGroup:
 @dataclass(slots=True)
 class _Ring:
     groups: list[_RankGroup]
-    unchecked: list[str]
-    """The participants whose agents are too old to test their NICs."""
     nics: Sequence[str] = (DEFAULT_NIC,)
     """The names of the NICs over which these groups of ranks are now testing connections to each other; empty
     once a NIC is chosen for recreating their NCCL communicators.
@@ -113,8 +105,8 @@ class _Ring:
         reports = [group.report for group in self.groups]
         common_nics = set.intersection(*(set(report["listeners"]) for report in reports))
         self.nics = sorted(common_nics - {DEFAULT_NIC})
-        if self.unchecked or not all(report["binds"] for report in reports):
-            self.faults.insert(0, "an agent or the job's libcwnccl.so is too old to use another NIC")
+        if not all(report["binds"] for report in reports):
+            self.faults.insert(0, "the job's libcwnccl.so is too old to use another NIC")
             return False
         if not self.nics:
             self.faults.insert(0, "the nodes have no other NIC of the same name that the job may use")
@@ -132,22 +124,12 @@ def _describe_fault(group: _RankGroup, following: _RankGroup, nic: str) -> str:
     return f"{sender} does not reach {receiver} at {target}"
 
 
-def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, Sequence[str]]) -> list[_Ring]:
+def _rings(groups: Sequence[_RankGroup]) -> list[_Ring]:
     """Arrange groups of ranks (those of one tree with one bootstrap address) in rings, in which each tests
     its connection to the next. Groups that share NCCL communicators, directly or through others, are in the
     same ring.
-
-    :param groups: by participant.
-    :param unchecked: the communicators of each participant whose agent is too old to test its NICs.
     """
-    members: list[tuple[str, Sequence[str], _RankGroup | None]] = []
-    for name in sorted({*groups, *unchecked}):
-        if name in unchecked:
-            members.append((name, unchecked[name], None))
-        else:
-            members += [(name, group.report["comms"], group) for group in groups[name]]
-
-    # Union-find: all communicators of one member get the same root, and each root becomes one ring.
+    # Union-find: all communicators of one group get the same root, and each root becomes one ring.
     parents: dict[str, str] = {}
 
     def root(comm: str) -> str:
@@ -157,27 +139,22 @@ def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, S
             comm = parent
         return comm
 
-    for _, comms, _ in members:
+    for group in groups:
+        comms = group.report["comms"]
         for comm in comms:
             parents[root(comm)] = root(comms[0])
 
     rings: dict[str, _Ring] = {}
-    for name, comms, group in members:
+    for group in groups:
+        comms = group.report["comms"]
         if comms:
-            ring = rings.setdefault(root(comms[0]), _Ring(groups=[], unchecked=[]))
-            if group is None:
-                ring.unchecked.append(name)
-            else:
-                ring.groups.append(group)
+            rings.setdefault(root(comms[0]), _Ring(groups=[])).groups.append(group)
     return list(rings.values())
 
 
 class QuiesceRounds:
     """The coordinator's side of the phase CUT of a take: first choose the NICs over which NCCL will recreate
     its communicators, then search for the end of a step, and then for a quiesce point.
-
-    Participants whose agent is too old to test NICs skip the choice, and wait for it with their ranks' NCCL
-    calls held back.
 
     :param step_wait: how long the search for the end of a step may last.
     """
@@ -193,14 +170,14 @@ class QuiesceRounds:
         """Answer one round of reports. Their fields show which stage the participants are in."""
         if any("sites" in report for report in reports.values()):
             self._begin(reports)
-            return self._probe(reports)
+            return self._probe()
         if any("seeking" in report for report in reports.values()):
-            return self._replies(reports, self._seek(reports, now))
+            return self._seek(reports, now)
         if any("reached" in report for report in reports.values()):
             return self._answer_probe_results(reports)
         return self._search(reports, now)
 
-    def _answer_probe_results(self, reports: Mapping[str, QuiesceReport]) -> dict[str, QuiesceReply]:
+    def _answer_probe_results(self, reports: Mapping[str, QuiesceReport]) -> Mapping[str, QuiesceReply]:
         """Answer a round of test connections: refuse, bind to the NICs that work, or probe the others."""
         for participant, groups in self._groups.items():
             for group, reached in zip(groups, reports[participant]["reached"], strict=True):
@@ -213,12 +190,10 @@ class QuiesceRounds:
 
         if failed_rings:
             why = [fault for ring in failed_rings for fault in ring.faults][:_MAX_REASONS]
-            return self._replies(
-                reports, {participant: FailureReply(step="refuse", why=why) for participant in self._groups}
-            )
+            return dict.fromkeys(self._groups, FailureReply(step="refuse", why=why))
         if all(ring.has_chosen for ring in self._rings):
-            return self._replies(reports, self._bindings())
-        return self._probe(reports)
+            return self._bindings()
+        return self._probe()
 
     def _seek(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
         """Answer one round of the search for the end of a training step."""
@@ -226,14 +201,8 @@ class QuiesceRounds:
         # still run, so that costly work adds nothing to the pause.
         if not self._has_sought:
             self._has_sought = True
-            seeking = {name: report["seeking"] for name, report in reports.items() if "seeking" in report}
-            self._search.learn({name: step_report["ranks"] for name, step_report in seeking.items()})
-        replies = self._step_end(reports, now)
-        # `sought` ends this search. Since we have kept the statuses, nodes may then report only what changes.
-        for reply in replies.values():
-            if reply["step"] == "sought":
-                reply["takes_brief"] = True
-        return replies
+            self._search.learn({name: report["seeking"]["ranks"] for name, report in reports.items()})
+        return self._step_end(reports, now)
 
     def _bindings(self) -> dict[str, BindReply]:
         """Return the NIC that each participant's groups have found to work."""
@@ -241,41 +210,20 @@ class QuiesceRounds:
             participant: {"step": "bind", "values": [group.nic for group in groups]}
             for participant, groups in self._groups.items()
         }
-        # Only one node gets these lists, so that the user is warned once.
-        replies[min(replies)] |= {
-            "avoided": [fault for ring in self._rings for fault in ring.faults][:_MAX_REASONS],
-            "unchecked": [name for ring in self._rings for name in ring.unchecked][:_MAX_REASONS],
-        }
+        # Only one node gets this list, so that the user is warned once.
+        faults = [fault for ring in self._rings for fault in ring.faults]
+        replies[min(replies)]["avoided"] = faults[:_MAX_REASONS]
         return replies
 
     def _begin(self, reports: Mapping[str, QuiesceReport]) -> None:
-        unchecked = {}
         for name, report in sorted(reports.items()):
-            if "sites" in report:
-                self._groups[name] = [_RankGroup(name, group) for group in report["sites"]]
-            else:  # this agent is too old to test NICs
-                unchecked[name] = [comm["id"] for status in report["statuses"] for comm in status["comms"]]
-        self._rings = _rings(self._groups, unchecked)
+            self._groups[name] = [_RankGroup(name, group) for group in report["sites"]]
+        self._rings = _rings([group for groups in self._groups.values() for group in groups])
 
-    def _probe(self, reports: Mapping[str, QuiesceReport]) -> dict[str, QuiesceReply]:
+    def _probe(self) -> dict[str, ProbeReply]:
         for ring in self._rings:
             ring.assign_probes()
-        replies: dict[str, ProbeReply] = {
+        return {
             name: {"step": "probe", "values": [group.targets for group in groups]}
             for name, groups in self._groups.items()
-        }
-        return self._replies(reports, replies)
-
-    @staticmethod
-    def _replies(
-        reports: Mapping[str, QuiesceReport], replies: Mapping[str, QuiesceReply]
-    ) -> dict[str, QuiesceReply]:
-        """Return `replies` with one added for each participant whose agent is too old for this stage. Such an
-        agent is already searching for the quiesce point. It gets no call counts to reach, so it just reports
-        again.
-        """
-        return {
-            participant: replies.get(participant)
-            or RankReply(step="target", values=[{} for _ in report["statuses"]])
-            for participant, report in reports.items()
         }

@@ -65,18 +65,16 @@ class NodeTakeRequest:
     """
     fault: InjectedShadowFault | None = None
     nccl: timedelta | None = None
-    """The time limit for destroying the job's NCCL communicators. None if the take leaves NCCL alone: the job
-    uses no GPUs, or one of its agents is too old to do this.
-    """
+    """The time limit for destroying the job's NCCL communicators. None if the job uses no GPUs."""
     shelf: str = ""
     """The name of the entry in the node's cache to which this take's pages go before they are uploaded; empty
     to bypass the cache.
     """
     group: GroupRequest | None = None
-    """None if the coordinator answers the tree's claims: on one machine, or if an agent is too old."""
+    """None on one machine, and in a dry run."""
     previous: PreviousTree | None = None
     """The tree in the job's previous snapshot, from which the node learns the chunks that it need not store;
-    empty if there is none. None if the coordinator looks them up, because an agent is too old.
+    None if there is none.
     """
     digests_connections: bool = False
     """Whether the tree reports only a digest of its connections within the job; see `TreeConnections`."""
@@ -173,8 +171,8 @@ class NodeMigrationRequest:
     nccl: timedelta | None = None
     """The time limit for destroying the job's NCCL communicators; None without `migrate --gpu`."""
     more_link_hosts: tuple[str, ...] = ()
-    containers: bool = field(default=False, compare=False)
-    """Whether the coordinator is ready to migrate containers. On the wire, its protocol version says so."""
+    containers: bool = False
+    """Whether the coordinator knows the job as one in containers, and has chosen standbys for its trees."""
     former_digest: str = ""
     """For a tree that stays: a digest of the job's former addresses, of which it is sent only the changes."""
 

@@ -44,7 +44,7 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     RankReply,
     RankStatus,
 )
-from cw_snapshot.coordinator.protocol.recreating import RecreationPlan, arguments_with_ids
+from cw_snapshot.coordinator.protocol.recreating import RecreationPlan
 
 CallCounts = dict[str, int]
 
@@ -259,7 +259,7 @@ class QuiesceSearch:
         self._nudge_if_quiet(now)
         if layout.incomplete or not all_at_targets:
             return {name: RankReply(step="target", values=self._unreached(name)) for name in briefs}
-        return {**self._prepare_or_arm(reports)}
+        return {**self._prepare_or_arm()}
 
     def _nudge_if_quiet(self, now: float) -> None:
         """Raise the target of each communicator that lacks ranks by one call, if nothing has happened lately.
@@ -295,7 +295,7 @@ class QuiesceSearch:
             for name, brief in self._briefs.items()
         )
 
-    def _prepare_or_arm(self, reports: Mapping[str, QuiesceReport]) -> dict[str, RankReply]:
+    def _prepare_or_arm(self) -> dict[str, RankReply]:
         layout = self._layout
         if layout.recreation is None:
             return {
@@ -305,10 +305,6 @@ class QuiesceSearch:
         replies = layout.recreation.prepare_or_arm(
             chain(*(brief["fresh"] for brief in self._briefs.values()))
         )
-        for name, reply in replies.items():
-            # An older agent needs the ids within each process's arguments.
-            if "ids" in reply and not reports[name].get("joins_ids"):
-                replies[name] = RankReply(step="arm", values=arguments_with_ids(reply))
         # Only one node learns why the communicators are not kept, so that the user is warned once.
         first_reply_with_ranks = next(reply for reply in replies.values() if reply["values"])
         if first_reply_with_ranks["step"] == "arm" and layout.not_kept:

@@ -54,7 +54,7 @@ def levels(statuses: Sequence[RankStatus]) -> dict[str, int]:
 
 def _ranks_per_root(statuses: Sequence[RankStatus]) -> int:
     """Return how many ranks share a root. Return 0, which means one root for each communicator, if some
-    process's NCCL, library or agent is too old for several.
+    process's NCCL or library is too old for several.
     """
     limits = [status.get("ranks_per_root", 0) for status in statuses if status["comms"]]
     return max(limits) if min(limits, default=0) > 0 else 0

@@ -51,11 +51,11 @@ class StepEndSearch:
         """The indexes of the ranks that have been told to go on to the next end of a step."""
 
     def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
-        """Return a reply for each participant that takes part in the search.
+        """Return a reply for each participant.
 
         :param now: seconds on a monotonic clock.
         """
-        seeking = {name: reports[name]["seeking"] for name in sorted(reports) if "seeking" in reports[name]}
+        seeking = {name: reports[name]["seeking"] for name in sorted(reports)}
         names: list[str] = []
         ranks: list[RankStatus] = []
         for participant, report in seeking.items():
@@ -66,8 +66,7 @@ class StepEndSearch:
 
         if not any(report["wanted"] for report in seeking.values()):
             return _ended(seeking, ["the job has not asked for it"])
-        why = [f"the agent of {name} is too old" for name in sorted(reports.keys() - seeking.keys())]
-        why += [f"{name}: {report['obstacle']}" for name, report in seeking.items() if "obstacle" in report]
+        why = [f"{name}: {report['obstacle']}" for name, report in seeking.items() if "obstacle" in report]
         why = why or self._obstacles(names, ranks)
         if why:
             return _ended(seeking, why)

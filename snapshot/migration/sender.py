@@ -25,8 +25,6 @@ class PageSender(Protocol):
 
     batch_bytes: int
     """The most bytes in a batch of pages; at least BATCH_BYTES."""
-    accepts_files: bool
-    """Whether the target's release knows batches with pieces of files."""
 
     def send(self, batches: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         """Send batches of pages or control data to the migration's target, and return when it has processed

@@ -262,9 +262,7 @@ class MigrationSource:
         if not self._pre_copies:
             self._last.claim()
             if self._last.container:
-                self._last.stream_files(
-                    FileSender(sender, self.stats, progress) if sender.accepts_files else None
-                )
+                self._last.stream_files(FileSender(sender, self.stats, progress))
             return
 
         first.tree = self._tree_now()

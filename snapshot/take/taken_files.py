@@ -212,13 +212,13 @@ class TakenFiles:
         assert self._temporary is not None, "survey() comes first"
         return self._temporary
 
-    def stream(self, store: FileStore | None, job: RootProcessInfo, tree: Tree) -> None:
+    def stream(self, store: FileStore, job: RootProcessInfo, tree: Tree) -> None:
         """After :meth:`preflight`, stream the files that are at rest into `store`, while the job runs. A
-        migration streams only a container's own files, and none if its target gives it no `store`.
+        migration streams only a container's own files.
         """
         may_flush = self._goes_on and not self._migrates
         # Temporary files go first. One on a pod's volume is in both sets, and only these streams have hashes.
-        if store and not self._migrates:
+        if not self._migrates:
             self.survey(job, tree).stream(store, self._writers, may_flush=may_flush)
         if self._container_writes:
             self._container_writes.stream(store, may_flush=may_flush)

@@ -225,7 +225,7 @@ class TreeTake:
             )
         return findings + self._files.preflight(facts)
 
-    def stream_files(self, store: FileStore | None) -> None:
+    def stream_files(self, store: FileStore) -> None:
         """After :meth:`preflight`, stream the job's files that are at rest into `store`. The job runs."""
         self._files.stream(store, describe.root_process_info(self.tree.root), self.tree)
 

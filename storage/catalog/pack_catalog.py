@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, TypeVar
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend, StoredObject
 from cw_snapshot.storage.backends.layout import pack_name
-from cw_snapshot.storage.catalog.trash import TrashEntry, boot_clock, marked_among, read_trash
+from cw_snapshot.storage.catalog.trash import TrashEntry, marked_among, read_trash
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
     IndexDamagedError,
@@ -167,7 +167,6 @@ class PackCatalog:
         """
         from cw_snapshot.storage.format.index import ChunkIndex
 
-        loaded_at = boot_clock()
         damage: list[IntegrityError] = []
         packs = self.read_indexes(damage.append)
         for error in damage:
@@ -193,9 +192,7 @@ class PackCatalog:
 
         lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
         covers_all_packs = self.folders is None and sizes.keys() <= packs.keys()
-        index = ChunkIndex(
-            packs.values(), lost=lost, marked=not_reusable, loaded=loaded_at, complete=covers_all_packs
-        )
+        index = ChunkIndex(packs.values(), lost=lost, marked=not_reusable, complete=covers_all_packs)
         # After a failed read, a chunk that this index lacks may still exist. Readers then report that
         # failure.
         index.unread = next((error for error in damage if isinstance(error, ObjectUnreadableError)), None)

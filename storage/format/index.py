@@ -16,7 +16,6 @@ takes.
 
 from __future__ import annotations
 
-import math
 import secrets
 import struct
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -222,7 +221,6 @@ class ChunkIndex:
         packs: Iterable[IndexedPack],
         lost: Collection[str] = (),
         marked: Collection[str] = (),
-        loaded: float = -math.inf,
         *,
         complete: bool = False,
     ) -> None:
@@ -230,8 +228,6 @@ class ChunkIndex:
 
         :param lost: digests of the packs that are missing or have the wrong size.
         :param marked: digests of the packs that are marked for deletion.
-        :param loaded: when reading the stored index began, in seconds since boot; by default, long ago. The
-            older that is, the more a take must check again before it commits.
         :param complete: the repository has no other packs, so a chunk that is missing here does not exist.
         :raises IndexDamagedError: the chunk ids collide too often to be real hashes.
         """
@@ -242,7 +238,6 @@ class ChunkIndex:
         self.pack_sizes: tuple[int, ...] = tuple(pack.size for pack in ordered)
         self.pack_salts: tuple[bytes, ...] = tuple(pack.salt for pack in ordered)
         self.interim_packs = frozenset(pack.digest for pack in ordered if pack.interim)
-        self.loaded = loaded
         self.complete = complete
         self.unread: IntegrityError | None = None
         """A read that has failed while the index was loaded, so that it may lack chunks that exist."""
@@ -272,13 +267,6 @@ class ChunkIndex:
         self._stored = _concatenate([pack.entries["stored"] for pack in ordered], np.uint32)[order]
         self._raw = _concatenate([pack.entries["raw"] for pack in ordered], np.uint32)[order]
         self._codec = _concatenate([pack.entries["codec"] for pack in ordered], np.uint8)[order]
-
-    @property
-    def live_packs(self) -> tuple[str, ...]:
-        """Digests of the packs whose chunks a new snapshot may reuse: those that are neither missing nor
-        marked for deletion.
-        """
-        return self.packs[: self._live_count]
 
     def __len__(self) -> int:
         """Return the number of stored chunks. A chunk that is in several packs counts once for each."""

@@ -1,4 +1,4 @@
-"""The broker of restores and migrations. It is apart from `broker.py`, which imports numpy."""
+"""The broker of restores, migrations and dry runs. It is apart from `broker.py`, which imports numpy."""
 
 from __future__ import annotations
 

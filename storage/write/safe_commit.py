@@ -34,9 +34,7 @@ from cw_snapshot.storage.catalog.locations import ChunkSearch, object_sizes
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, PrunedMeanwhileError
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
-from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.read.reader import load_manifest
-from cw_snapshot.storage.write import legacy
 
 
 @dataclass
@@ -59,14 +57,8 @@ class NodeChecks:
         self.loaded += min(seconds)
 
 
-ReliedOn = NodeChecks | ChunkIndex
-"""How a take learned which chunks it need not store: on the nodes, or from the repository's whole index, as
-with agents of older releases.
-"""
-
-
 def commit_safely(
-    repository: Repository, *, relied_on: ReliedOn, nodes: Sequence[NodeManifest], **fields: Any
+    repository: Repository, *, relied_on: NodeChecks, nodes: Sequence[NodeManifest], **fields: Any
 ) -> Commit:
     """Commit a snapshot (:meth:`Repository.commit`) after checking that no prune has removed what its
     manifests need.
@@ -80,11 +72,11 @@ def commit_safely(
         commits.append(repository.commit(nodes=nodes, **fields))
         return commits[0].ref
 
-    _create_safely(repository, relied_on, nodes, fields.get("indexes", ()), create)
+    _create_safely(repository, relied_on, nodes, create)
     return commits[0]
 
 
-def add_commit_safely(repository: Repository, commit: Commit, *, relied_on: ReliedOn) -> bool:
+def add_commit_safely(repository: Repository, commit: Commit, *, relied_on: NodeChecks) -> bool:
     """Commit a snapshot that already has an id (:meth:`Repository.add_commit`), after checking that no prune
     has removed what its manifests need.
     """
@@ -98,15 +90,14 @@ def add_commit_safely(repository: Repository, commit: Commit, *, relied_on: Reli
     # A training frees its expired checkpoints and weights without the hour's wait. If it is restored from a
     # snapshot, it may repeat a commit whose data its earlier incarnation has already freed.
     may_be_freed = kind_of(commit) is not EntryKind.SNAPSHOT
-    _create_safely(repository, relied_on, commit.nodes, commit.indexes, create, may_be_freed=may_be_freed)
+    _create_safely(repository, relied_on, commit.nodes, create, may_be_freed=may_be_freed)
     return was_created
 
 
 def _create_safely(
     repository: Repository,
-    relied_on: ReliedOn,
+    relied_on: NodeChecks,
     nodes: Sequence[NodeManifest],
-    indexes: Sequence[str],
     create: Callable[[], SnapshotRef | None],
     *,
     may_be_freed: bool = False,
@@ -115,14 +106,13 @@ def _create_safely(
     snapshot if it made one. If that took so long that a prune may have deleted data, check again, and delete
     the commit if the check fails.
 
-    :param indexes: the digests of the index objects that list the take's new packs.
     :param may_be_freed: the data may be deleted without the hour's wait. Even a short delay can then be too
         long, so the quick check is repeated after the commit.
     """
     trash_read_at = relied_on.loaded
     watch = trash.Stopwatch()
     late = trash.boot_clock() - trash_read_at > trash.trusted_seconds()
-    if late or not _seems_intact(repository, relied_on, nodes, indexes):
+    if late or not _seems_intact(repository, relied_on, nodes):
         trash_read_at = _recheck(repository, nodes)
 
     ref = create()
@@ -133,7 +123,7 @@ def _create_safely(
         return
     must_recheck = was_paused
     if may_be_freed and not was_paused:
-        must_recheck = not _seems_intact(repository, relied_on, nodes, indexes)
+        must_recheck = not _seems_intact(repository, relied_on, nodes)
     if must_recheck:
         try:
             _recheck(repository, nodes)
@@ -143,12 +133,8 @@ def _create_safely(
             raise
 
 
-def _seems_intact(
-    repository: Repository, relied_on: ReliedOn, nodes: Sequence[NodeManifest], indexes: Sequence[str]
-) -> bool:
+def _seems_intact(repository: Repository, relied_on: NodeChecks, nodes: Sequence[NodeManifest]) -> bool:
     """Return whether there is no sign that something has been deleted before its time."""
-    if isinstance(relied_on, ChunkIndex):
-        return legacy.packs_exist(repository, relied_on, indexes)
     if not relied_on.packs_exist:
         return False
     # A prune that has deleted packs since a node looked has also marked or deleted the node's manifest.

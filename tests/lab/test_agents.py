@@ -28,8 +28,6 @@ from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.lab import agents, labs
 from cw_snapshot.lab.labs import Lab
-from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.write.broker import LocalBroker
 from tests.lab.conftest import MakeLab
 from tests.support.engine import eventually
 from tests.support.lab.agents import refused
@@ -154,7 +152,7 @@ def test_a_refusal_arrives_while_the_coordinator_is_writing(make_lab: MakeLab) -
     begin = wire.Begin(epoch=1, operation="op", job="j", protocol=service.PROTOCOL + 1)
     with Cluster.load(make_lab(nodes=1, nics=1).cluster_file).connect(["n1"]) as clients:
         for _ in range(10):
-            links = AgentTransport(clients, {"n1": begin}, LocalBroker(ChunkIndex(())))
+            links = AgentTransport(clients, {"n1": begin})
             for _ in range(100):
                 links.send_phase(Phase.ABORT)
             first = links.inbox.get(timeout=30).what

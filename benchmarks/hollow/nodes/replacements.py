@@ -147,7 +147,7 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.node.jobs.start_checks:of_restore": no_findings,
         "coordinator.node.jobs.file_check:answer": returning({"refused": []}),
         "coordinator.node.jobs.watcher_start:start_watcher": nothing,
-        "coordinator.node.checks.stored_files:answer": returning({"refused": []}),
+        "coordinator.node.checks.stored_files:answer": returning({"refused": [], "needs_metadata": False}),
         "coordinator.node.jobs.set_aside:put_back": no_findings,
         "coordinator.node.lease_guard_start:LeaseGuardProcess": leases.HollowGuard,
         "coordinator.node.lease_guard_start:lease_of": lambda _, record: trees.find(record.root_pid).lease,

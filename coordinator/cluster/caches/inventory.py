@@ -8,14 +8,13 @@ A pin has one of two formats:
 
 - By shares. A share is the repository objects that one tree needs. `pin.shares` has this node's shares, and
   `pin.objects` is empty. The agent itself reports which of its shares lack no object.
-- By index, for agents of older releases. `pin.objects` names every object of the snapshot, and `pin.trees` is
-  0. We compare that list with the objects that the agents report.
+- By index, as earlier releases have left it. `pin.objects` names every object of the snapshot, and
+  `pin.trees` is 0. We compare that list with the objects that the agents report.
 """
 
 from __future__ import annotations
 
-from base64 import b64encode
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -32,12 +31,10 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheFill,
     CacheLook,
     CachePinning,
-    CachePut,
     CacheQuestion,
 )
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.pages import Bytes
 
 SHORT_TIMEOUT = timedelta(seconds=3)
 """The timeout for asking nodes that may be dead."""
@@ -70,11 +67,6 @@ class EntryOnNodes:
     not asked again. With None, the methods raise the first error of any node instead.
     """
 
-    def put(self, node: str, name: str, data: Bytes) -> None:
-        """Add one object to the entry on `node`."""
-        text = b64encode(data).decode()
-        self._ask({node: CachePut(step="put", job=self.job, shelf=self.name, name=name, data=text)})
-
     def fill(self, wanted: Mapping[str, CacheLocations]) -> None:
         """Have each node fetch those of its wanted objects that it lacks."""
         self._ask(
@@ -86,19 +78,11 @@ class EntryOnNodes:
             }
         )
 
-    def pin(
-        self,
-        pins: Mapping[str, CachePin],
-        pending: Commit,
-        names: Mapping[str, Collection[str]],
-        *,
-        awaits_upload: bool = False,
-    ) -> None:
+    def pin(self, pins: Mapping[str, CachePin], pending: Commit, *, awaits_upload: bool = False) -> None:
         """Have each node store its pin. A node does so only if its entry has all objects of the pin's shares.
 
         :param pending: the commit that the take is going to write. A node without a tree in it is a
             `partner`, which only keeps a second copy.
-        :param names: for pins by index: the objects that each node's entry must have.
         :param awaits_upload: the snapshot is a save, which these nodes are to upload.
         """
         nodes_with_trees = {tree.node for tree in pending.nodes}
@@ -108,13 +92,13 @@ class EntryOnNodes:
                 job=self.job,
                 shelf=self.name,
                 pin=pin.to_json(),
-                names=list(names.get(node, ())),
                 partner=node not in nodes_with_trees,
+                incarnation=pending.incarnation,
             )
             for node, pin in pins.items()
         }
         for question in questions.values() if awaits_upload else ():
-            question.update({"upload_to": self.store, "incarnation": pending.incarnation})
+            question["upload_to"] = self.store
         self._ask(questions)
 
     def _ask(self, questions: Mapping[str, CacheQuestion]) -> None:
@@ -157,19 +141,9 @@ class CacheInventory:
     """What some nodes have cached of a job, or with `job=None` of all jobs. The constructor asks them.
 
     :param limit: the timeout. An agent that is up but misses it is asked once more.
-    :param names: have the agents list the objects of every entry, for `having`. By default they need to list
-        only those of entries that are pinned by index.
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        nodes: Iterable[str],
-        job: str | None,
-        limit: timedelta,
-        *,
-        names: bool = False,
-    ) -> None:
+    def __init__(self, cluster: Cluster, nodes: Iterable[str], job: str | None, limit: timedelta) -> None:
         self._job = job or ""
         self.limits: dict[str, int] = {}
         """The size of each node's cache in bytes. Nodes without a cache are left out."""
@@ -181,16 +155,14 @@ class CacheInventory:
         self.damaged: set[str] = set()
         """Those of the `unpinned` entries that have an unreadable pin on some node."""
         self.having: dict[tuple[str, int], list[str]] = {}
-        """The nodes whose caches hold each pack, index or manifest. The key is the object's name and its size
-        in bytes.
+        """The nodes whose caches hold each pack, index or manifest of the snapshots that are pinned by index.
+        The key is the object's name and its size in bytes.
         """
         self.peers: dict[str, tuple[str, int, str]] = {}
         """The host, port and access key of each node's cache server."""
-        self.older_agents: set[str] = set()
-        """The nodes whose agents can only pin by index."""
         self.keeping_saves: set[str] = set()
         """The nodes whose caches can keep a save until they have uploaded it."""
-        question = CacheLook(step="look", job=job, brief=not names)
+        question = CacheLook(step="look", job=job)
         questions = {node: question for node in nodes if node in cluster.nodes}
         answers = ask_caches(cluster, questions, limit)
         # Ask slow agents again. A node whose cache we overlook would restore from the repository, and all
@@ -205,9 +177,7 @@ class CacheInventory:
                 host = cluster.host(node)
                 self.limits[node] = answer["limit"]
                 self.peers[node] = (host, answer["port"], answer["key"])
-                if not answer.get("knows_shares"):
-                    self.older_agents.add(node)
-                if answer.get("keeps_saves"):
+                if answer["keeps_saves"]:
                     self.keeping_saves.add(node)
                 for entry in answer["shelves"]:
                     self._add(node, entry)
@@ -227,12 +197,10 @@ class CacheInventory:
             snapshot.busy |= entry["busy"]
             if pin.has_commit:
                 snapshot.pin = pin
-            agent_knows_shares = "complete" in entry  # the key lists the shares that lack no object
-            if agent_knows_shares:
-                for tree, objects in pin.shares.items():
-                    share = snapshot.shares.setdefault(int(tree), HeldShare(objects))
-                    share.nodes.append(node)
-                    share.complete |= tree in entry["complete"]
+            for tree, objects in pin.shares.items():
+                share = snapshot.shares.setdefault(int(tree), HeldShare(objects))
+                share.nodes.append(node)
+                share.complete |= tree in entry["complete"]
         else:
             self.unpinned.add(entry["name"])
             has_unreadable_pin = entry["pin"] is not None

@@ -24,7 +24,7 @@ from functools import partial
 from importlib import import_module
 from typing import Literal, TypeVar
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, is_too_old
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
 from cw_snapshot.coordinator.cluster.caches.inventory import SHORT_TIMEOUT, CacheInventory, PinnedSnapshot
 from cw_snapshot.coordinator.cluster.caches.snapshots import in_order_with_cached, is_visible
 from cw_snapshot.coordinator.config.open_repository import configured_keys, repository_name, repository_url
@@ -244,9 +244,8 @@ def _survey(
     inventory = _survey_caches(cluster, alive, job, pending_listing)
     gaps.notes += [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
     for node, error in inventory.errors.items():
-        if not is_too_old(error):
-            gaps.notes.append(f"the cache of {node} could not be asked: {error.message}")
-            gaps.complete = False
+        gaps.notes.append(f"the cache of {node} could not be asked: {error.message}")
+        gaps.complete = False
 
     # Wait for the store. What the caches can restore decides for how long.
     pinned = [snapshot for _, snapshot in sorted(inventory.pinned.items())]

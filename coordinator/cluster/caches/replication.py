@@ -2,8 +2,7 @@
 
 A take writes to one entry in each node's cache. A tree's share is the repository objects that it needs. Once
 a node has its own shares and its second copies, it pins the entry: it stores a file that describes the
-snapshot and prevents its eviction. If an agent is too old for shares, `IndexReplication` copies and pins
-instead. `inventory.py` compares the two formats.
+snapshot and prevents its eviction.
 
 A one-node job's second copy goes to the first of the cluster file's next four nodes that has a cache. The
 next four in other zones come before those.
@@ -41,10 +40,8 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError
-from cw_snapshot.legacy.index_replication import IndexReplication
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, encode_commit
-from cw_snapshot.storage.format.index import ChunkIndex
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.inventory import PinnedSnapshot
@@ -113,7 +110,6 @@ class Replication:
         partners_with_cache = [node for node in partner_candidates if node in self._nodes_with_cache]
         self._nodes += partners_with_cache[:1]
         self._partner_of = holders_of(self._nodes, cluster.zones)
-        self._agents_know_shares = inventory.older_agents.isdisjoint(self._nodes)
         self.why_not = _summary(self._unusable_caches(inventory))
         """Why the snapshot won't be cached; empty if it will."""
         lacks_partner = len(self._nodes) == 1
@@ -155,12 +151,11 @@ class Replication:
                 reasons[node] = f"{node} has no cache (`cache_size`)"
         return reasons
 
-    def replicate(self, pending: Commit, index: ChunkIndex, trees: Mapping[str, PagesResult]) -> bool:
+    def replicate(self, pending: Commit, trees: Mapping[str, PagesResult]) -> bool:
         """Copy each object of the snapshot to a second node's cache, and mark the snapshot complete there.
         Call it once all trees are in their own nodes' caches. Return whether that worked on all nodes.
 
         :param pending: the commit that the take is going to write.
-        :param index: the chunks that the store had before this take, if the take has loaded them.
         :param trees: each participant's result.
         """
         by_manifest = {tree["manifest"]: tree for tree in trees.values()}
@@ -169,7 +164,7 @@ class Replication:
             if "uncached" in result:
                 self._failed_caches[tree.node] = f"{tree.node}: {result['uncached']}"
         try:
-            self._replicate(pending, index, results)
+            self._replicate(pending, [result["share"] for result in results])
             self.why_not = _summary(self._failed_caches)
         except InterruptedBySignalError:
             raise
@@ -180,45 +175,21 @@ class Replication:
         return not self.why_not
 
     def pin_for(self, pending: Commit, *, has_commit: bool) -> CachePin:
-        """Return a pin of the snapshot that names neither objects nor shares yet."""
+        """Return a pin of the snapshot that names no shares yet."""
         small = dict(self._config_and_keys)
         if has_commit:
             small[pending.ref.name] = b64encode(encode_commit(pending, self._repository.cipher)).decode()
         repository = repository_name(self._settings) or ""
         return CachePin(self._job, pending.snapshot, repository, objects={}, small=small)
 
-    def _replicate(self, pending: Commit, index: ChunkIndex, results: Sequence[PagesResult]) -> None:
-        pin = self.pin_for(pending, has_commit=True)
-        entry = self.entry_on_nodes
-        by_shares = self._agents_know_shares and all("share" in result for result in results)
-        inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
+    def _replicate(self, pending: Commit, shares: Sequence[Share]) -> None:
+        inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT)
         self._failed_caches |= self._unusable_caches(inventory)
-        if by_shares:
-            # From here on, each call of `entry` adds the nodes that fail to `self._failed_caches`.
-            entry = replace(entry, left_out=self._failed_caches)
-            shares = [result["share"] for result in results]
-            self._complete_own_shares(entry, pending, shares, inventory)
-            held = self._copy_to_partners(entry, pending, shares, inventory)
-            self._pin_shares(entry, pending, pin, held)
-        elif not self._failed_caches:  # older agents cache a snapshot whole, or not at all
-            self._replicate_for_older_agents(entry, inventory, pending, index, pin)
-
-    def _replicate_for_older_agents(
-        self,
-        entry: EntryOnNodes,
-        inventory: CacheInventory,
-        pending: Commit,
-        index: ChunkIndex,
-        pin: CachePin,
-    ) -> None:
-        full_index = index if index.packs else self._repository.load_index()
-        obstacle = IndexReplication(entry, self._nodes, self._repository, inventory).run(
-            pending, full_index, pin
-        )
-        if obstacle:
-            self._failed_caches[self._nodes[0]] = obstacle
-        else:
-            self._pinned_on = self._nodes
+        # From here on, each call of `entry` adds the nodes that fail to `self._failed_caches`.
+        entry = replace(self.entry_on_nodes, left_out=self._failed_caches)
+        self._complete_own_shares(entry, pending, shares, inventory)
+        held = self._copy_to_partners(entry, pending, shares, inventory)
+        self._pin_shares(entry, pending, self.pin_for(pending, has_commit=True), held)
 
     def _complete_own_shares(
         self, entry: EntryOnNodes, pending: Commit, shares: Sequence[Share], inventory: CacheInventory
@@ -276,7 +247,7 @@ class Replication:
         for node, shares in held.items():
             small_objects = pin.small if node in keepers else self._config_and_keys
             pins[node] = replace(pin, small=small_objects, shares=shares, trees=len(pending.nodes))
-        entry.pin(pins, pending, {})
+        entry.pin(pins, pending)
         self._pinned_on = [node for node in held if node not in self._failed_caches]
 
     def drop_older(self, *, only_durable: bool = False) -> None:

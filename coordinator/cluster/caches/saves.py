@@ -60,8 +60,8 @@ class CachedSave:
         copies: dict[str, list[HeldShare]] = defaultdict(list)
         for number, tree in enumerate(pending.nodes):
             result = by_manifest[tree.digest]
-            if "uncached" in result or not result.get("share"):
-                _log.info("the save is not cached: %s: %s", tree.node, result.get("uncached", "no share"))
+            if "uncached" in result:
+                _log.info("the save is not cached: %s: %s", tree.node, result["uncached"])
                 return False
             holder = self.holder_of[tree.node]
             held[holder][str(number)] = result["share"]
@@ -81,7 +81,7 @@ class CachedSave:
         }
         try:
             entry.fill({holder: nowhere.with_shares(shares, self.peers) for holder, shares in copies.items()})
-            entry.pin(pins, pending, {}, awaits_upload=True)
+            entry.pin(pins, pending, awaits_upload=True)
         except InterruptedBySignalError:
             raise
         except CwError as error:

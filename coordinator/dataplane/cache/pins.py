@@ -5,14 +5,15 @@ There are two formats:
 
 - "By shares", the present one. A share is one tree's part of the snapshot (see `shares.py`). Each node's pin
   names only the shares that the node holds. `shares` and `trees` are set, and `objects` is empty.
-- "By index", for older releases. Each pin names all `objects` of the snapshot, and `trees` is 0.
+- "By index", which earlier releases have left in caches, and which is only read. Each pin names all `objects`
+  of the snapshot, and `trees` is 0.
 """
 
 from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any
 
@@ -70,9 +71,7 @@ class CachePin:
 
     def to_json(self) -> CachePinJson:
         body = {part.name: getattr(self, part.name) for part in fields(self)}
-        if not self.trees:  # as older releases read it
-            del body["shares"], body["trees"]
-        return {"schema": _BY_SHARES if self.trees else _BY_INDEX, "pin": body, "checksum": _checksum(body)}
+        return {"schema": _BY_SHARES, "pin": body, "checksum": _checksum(body)}
 
     @classmethod
     def from_json(cls, document: Any) -> CachePin | None:
@@ -97,24 +96,6 @@ def config_and_keys(store: Backend) -> dict[str, str]:
     """
     names = [layout.CONFIG, *(key_object.name for key_object in store.list(layout.KEYS))]
     return {name: b64encode(store.get_range(name)).decode() for name in names}
-
-
-def choose_replica_nodes(
-    nodes: Sequence[str], having: Collection[str], needs: Mapping[str, int]
-) -> list[str]:
-    """Choose the two nodes that cache a repository object, such as a pack.
-
-    Nodes that already have it come first, then those whose trees need most of its chunks. In a tie, the
-    second copy goes to the node that follows the first in `nodes`, which spreads the copies evenly.
-    """
-
-    def merit(node: str) -> tuple[bool, int]:
-        return node in having, needs.get(node, 0)
-
-    first = max(nodes, key=merit)
-    index = nodes.index(first)
-    following = [*nodes[index + 1 :], *nodes[:index]]
-    return [first, max(following, key=merit)]
 
 
 def is_same_repository(first: Mapping[str, str], second: Mapping[str, str]) -> bool:

@@ -78,18 +78,16 @@ class CacheLocations:
         return replace(self, peers=needed_peers, objects=objects, listings=list(listings))
 
     def to_json(self) -> CacheLocationsJson:
-        """Return the arguments of the constructor. Older agents know all but `listings`."""
+        """Return the arguments of the constructor."""
         # Not `asdict`, whose deep copy would cost a millisecond for each node.
-        arguments: CacheLocationsJson = {
+        return {
             "job": self.job,
             "peers": self.peers,
             "objects": self.objects,
             "small": self.small,
             "whole": self.whole,
+            "listings": self.listings,
         }
-        if self.listings:
-            arguments["listings"] = self.listings
-        return arguments
 
 
 class NearestFirstBackend(ForwardingBackend):

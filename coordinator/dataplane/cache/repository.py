@@ -45,17 +45,11 @@ class CachedRepository(Repository):
         self._shares = {name: share for share in shares for name in share.objects}
         """Each share, under the name of each of its objects."""
 
-    def cache_locations(self, snapshot: str, tree: ManifestRef, *, knows_shares: bool) -> CacheLocations:
-        """Return where the node that restores one tree finds its objects.
-
-        :param knows_shares: false for an agent of an older release. It reads from the store what is cached
-            by shares.
-        """
+    def cache_locations(self, snapshot: str, tree: ManifestRef) -> CacheLocations:
+        """Return where the node that restores one tree finds its objects."""
         locations = self._whole.get(snapshot, self._others)
         if locations.whole and locations.objects:  # a pin of the older format names all objects itself
             return locations
-        if not knows_shares:
-            return self._others
         shares = [self._shares.get(name) for name in names_for_restore(tree)]
         is_whole = locations.whole and all(share and share.complete for share in shares)
         return replace(locations, whole=is_whole).with_shares(filter(None, shares), self._peers)

@@ -30,17 +30,12 @@ from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.host.signals import ignore_signals
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.errors import CwError, InternalError
-from cw_snapshot.legacy.connection import ReleasedConnection
-from cw_snapshot.legacy.module_names import present_name
 
 _PR_SET_PDEATHSIG = 1
 
 
-def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> NoReturn:
-    """Run the task that the parent sends on the socket `fd`, report its result, and exit.
-
-    :param started_as: the name by which the parent has started this module.
-    """
+def main(fd: int, parent_pid: int, modules: Iterable[str]) -> NoReturn:
+    """Run the task that the parent sends on the socket `fd`, report its result, and exit."""
     LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
     if os.getppid() != parent_pid:  # the parent died before the prctl, so no signal will come
         os._exit(1)
@@ -52,9 +47,7 @@ def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> N
         with suppress(ImportError):  # the task reports it
             importlib.import_module(name)
 
-    # A parent of an older release starts this module by its old name, and pickles with the old module names.
-    has_older_parent = present_name(started_as) != started_as
-    connection = ReleasedConnection(fd) if has_older_parent else Connection(fd)
+    connection = Connection(fd)
     parent = ParentLink(connection)
     last_message: TaskDone[object] | TaskFailed
     try:
@@ -73,4 +66,4 @@ def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> N
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]), __spec__.name, sys.argv[3:])
+    main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])

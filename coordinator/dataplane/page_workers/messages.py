@@ -1,7 +1,6 @@
 """What a page worker and its parent send each other, whatever its task is.
 
-Messages are pickled: both ends are this installation, perhaps before and after an upgrade, and nobody else
-has their socket.
+Messages are pickled: both ends are this installation, and nobody else has their socket.
 """
 
 from __future__ import annotations

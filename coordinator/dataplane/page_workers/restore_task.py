@@ -30,7 +30,7 @@ class RestoreTask:
     memory: int
     """Bytes for the downloads' buffers."""
     first_downloads: int = 0
-    """As for `TreeReader.restore_pages`. A parent of an older release does not send it."""
+    """As for `TreeReader.restore_pages`."""
 
     def run(self, parent: ParentLink) -> dict[str, int]:
         """Return the bytes that came from each kind of source, in a restore from the agents' caches."""

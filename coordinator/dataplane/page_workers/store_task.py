@@ -111,9 +111,7 @@ class StoreTask:
     """The most bytes that a `WorkerShare` will grant."""
     first_uploads: int = 0
     backlog: int | None = None
-    """This and `first_uploads` are as in `WriterSizes`. An older release's parent sends no field that has a
-    default.
-    """
+    """This and `first_uploads` are as in `WriterSizes`."""
     pack_target: int = WriterSizes.pack_target
     folder: str = ""
     """The folder of the tree's packs, in a large repository."""

@@ -40,7 +40,7 @@ def answer(node: str, settings: Settings, question: StoredFilesQuestion) -> Stor
         _log.info("the metadata of tree %d can't be read here: %s", question["tree"], error)
         return {"refused": [], "needs_metadata": True}
     file_answer = file_check.answer(node, settings, with_metadata(question, json.loads(metadata.stdout)))
-    return {"refused": file_answer["refused"]}
+    return {"refused": file_answer["refused"], "needs_metadata": False}
 
 
 def _read_metadata(question: StoredFilesQuestion) -> TreeMetadata:

@@ -64,9 +64,9 @@ def of_restore(
         findings = in_container(request.into.pid, settings, environment, gpu=gpu, restored=True)
     else:
         findings = on_node(environment, gpu=gpu, restored=True)
-    from_coordinator = request.record.get("start", {})  # an older coordinator sends none
-    strict = settings.strict_start or bool(from_coordinator.get("strict"))
-    job_findings = from_record(from_coordinator.get("findings", ()))
+    from_coordinator = request.record["start"]
+    strict = settings.strict_start or from_coordinator["strict"]
+    job_findings = from_record(from_coordinator["findings"])
     return to_record(request.job, [*job_findings, *findings, *planned], strict=strict)
 
 

@@ -35,7 +35,7 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     RankReply,
     wants_between_steps,
 )
-from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
+from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.protocol.recreating import arguments_with_ids
 from cw_snapshot.errors import CwError, ExitCode
@@ -205,10 +205,7 @@ class TreeCommunicators:
         :param force: go on even if no NIC works.
         """
         with bootstrap_paths.listening(self._find_ranks().send("status")) as groups:
-            groups_json = [_group_json(group) for group in groups]
-            # A coordinator that is too old to test NICs sees only BUSY_REPORT, a made-up busy rank. Its reply
-            # is then none of the steps below, and no NIC is chosen.
-            reply = self._confer({**BUSY_REPORT, "sites": groups_json})
+            reply = self._confer({"sites": [_group_json(group) for group in groups]})
             while reply["step"] == "probe":
                 patience = deadlines.nccl_probe(self._limit)
                 probes = zip(groups, reply["values"], strict=True)
@@ -221,7 +218,7 @@ class TreeCommunicators:
             return []
         for group, nic in zip(groups, reply["values"], strict=True):
             group.bind(nic)
-        return list(nccl_findings.check_nics(reply.get("avoided", ()), reply.get("unchecked", ())))
+        return list(nccl_findings.check_nics(reply.get("avoided", ())))
 
     def seek_step_end(self, labels: Mapping[str, str]) -> None:
         """Let the ranks run until all stand at the end of a training step, if the job asks for that and gets

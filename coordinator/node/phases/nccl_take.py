@@ -129,10 +129,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
         # The cut's findings are sent here: as notes of the pause, they would lose their codes on the way.
         result = super()._pages()
         self.report.findings += self._cut_findings
-        result["findings"] = [
-            *result.get("findings", ()),
-            *(finding.to_json() for finding in self._cut_findings),
-        ]
+        result["findings"] += [finding.to_json() for finding in self._cut_findings]
         if self._nccl.treatment:
             result["communicators"] = self._nccl.treatment
         return result

@@ -40,10 +40,10 @@ class MigrationRefusedError(CwError):
 
 class ContainerMigrationError(CwError):
     """Job {job} runs in a container, and can't be migrated live. Either cw-standby did not start the job, or
-    this command is of an older release than the agents.
+    the record that this command has read belongs to an earlier job of that id.
 
-    Fix: if the releases differ, upgrade this command. Otherwise run `cw-snapshot take {job} --stop`, and then
-    start the job's containers on the other nodes, with cw-standby.
+    Fix: run `cw-snapshot take {job} --stop`, and then start the job's containers on the other nodes, with
+    cw-standby.
     """
 
     code = "container-stays"

@@ -124,7 +124,7 @@ class RestoreParticipant(Participant):
 
         # Sent by the coordinator between the phases.
         self._lease_input: FetchInput | None = None
-        self._later_input: PostSnapshotInput = {"later_entries": ""}
+        self._later_input: PostSnapshotInput = {"later_entries": "", "has_checkpoints": False}
 
         # Set in PLAN.
         self._tree_operation: TreeRestore | None = None
@@ -279,7 +279,7 @@ class RestoreParticipant(Participant):
             external_by_tree = resets.external_connections([reader.metadata["sockets"]])
             tree_restore.reset(external_by_tree[0])
         else:
-            tree_restore.reset(self._record.get("outside", ()))
+            tree_restore.reset(self._record["outside"])
         if self._lease_input:
             assert tree_restore.launched is not None
             self._lease_guard = LeaseGuardProcess(
@@ -363,13 +363,12 @@ class RestoreParticipant(Participant):
             )
         self._store.save(record)
         self._saved_record = record
-        if "lost" in self._record:
-            lost_work.note(
-                record,
-                self._record["lost"]["seconds"],
-                self._later_input["later_entries"],
-                has_checkpoints=self._later_input.get("has_checkpoints", False),
-            )
+        lost_work.note(
+            record,
+            self._record["lost"]["seconds"],
+            self._later_input["later_entries"],
+            has_checkpoints=self._later_input["has_checkpoints"],
+        )
 
     def _complete(self) -> RestoreCompleteResult:
         """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it

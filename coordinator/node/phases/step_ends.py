@@ -18,7 +18,6 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     RankStatus,
     StepEndReport,
 )
-from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT
 from cw_snapshot.snapshot.findings import BETWEEN_STEPS, WITHIN_STEP, Finding, Severity
 from cw_snapshot.snapshot.gpu.nccl.control import POLL_SECONDS, NcclRanks, polls
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
@@ -55,20 +54,21 @@ class TreeStepEnd:
         """Why the ranks don't stand at the end of a step; empty if they do."""
         self.stands_since: float | None = None
         """When (CLOCK_MONOTONIC) the first rank was seen at the end of the step at which all stand."""
-        self.known_to_coordinator: list[RankStatus] | None = None
-        """The statuses that the coordinator remembers from `seek`; None if its release remembers none."""
+        self.known_to_coordinator: list[RankStatus] = []
+        """The statuses that the coordinator remembers from the first round of `seek`, so that later reports
+        can be brief.
+        """
 
     def seek(self, ranks: NcclRanks, confer: Callable[[QuiesceReport], QuiesceReply], lease_ms: int) -> None:
         """Return when all ranks of the job stand at the end of a step, or all run freely again.
 
         :param confer: sends the coordinator a report, and returns its reply. The reply's `step` is an
-            instruction: `seek` to go on, or `sought` at the end. An older coordinator knows neither. It sees
-            only the made-up busy rank of `BUSY_REPORT`, and replies something else.
+            instruction: `seek` to go on, or `sought` at the end.
         :param lease_ms: how long the ranks wait for our next command before they run on by themselves.
         """
         statuses = ranks.send("status")
         has_sent_seek = False
-        first_statuses = for_coordinator(statuses)
+        self.known_to_coordinator = for_coordinator(statuses)
         standing_since: dict[tuple[int, int], float] = {}
         while True:
             now = runtime.monotonic()
@@ -76,16 +76,15 @@ class TreeStepEnd:
             seeking = StepEndReport(wanted=self._wanted, ranks=for_coordinator(statuses))
             if self._obstacle:
                 seeking["obstacle"] = self._obstacle
-            reply = confer({**BUSY_REPORT, "seeking": seeking})
+            reply = confer({"seeking": seeking})
             if reply["step"] != "seek":
                 break
             runtime.sleep(POLL_SECONDS)
             statuses = ranks.send(f"seek {lease_ms}", reply["values"])
             has_sent_seek = True
-        self._why = reply["why"] if reply["step"] == "sought" else ["the command is older than its agents"]
-        # The coordinator remembers our first report, so that later ones can be brief.
-        if reply.get("takes_brief"):
-            self.known_to_coordinator = first_statuses
+        if reply["step"] != "sought":
+            raise ValueError(f"the coordinator sent the unexpected step {reply['step']!r}")
+        self._why = reply["why"]
         if not self._why:
             self.stands_since = min(standing_since.values(), default=None)
         elif has_sent_seek:

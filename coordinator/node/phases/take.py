@@ -52,14 +52,14 @@ from cw_snapshot.coordinator.protocol.messages.records import (
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.take import (
     DumpResult,
+    OpenResult,
     PagesInput,
     PagesResult,
     PauseEndResult,
     PredictionJson,
-    PreflightResult,
     ShadowInput,
     ShadowResult,
-    TreeReportJson,
+    TreePlanResult,
     UploadInput,
 )
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
@@ -264,7 +264,7 @@ class TakeParticipant(Participant):
         """
         return findings
 
-    def plan(self) -> TreeReportJson:
+    def plan(self) -> TreePlanResult:
         """Return the preflight findings and the predicted pause and size of a take (`take --plan`), without
         stopping the job.
         """
@@ -278,12 +278,12 @@ class TakeParticipant(Participant):
             )
         if self._request.collapse:
             self.report.collapsing = predictor.planned_collapse(tree_take.tree, predicted)
-        plan: TreeReportJson = {**self.report.to_json(), "outside_ends": outside_ends(self.report.findings)}
+        plan: TreePlanResult = {**self.report.to_json(), "outside_ends": outside_ends(self.report.findings)}
         if tree_take.gpu_bytes:
             plan["planned_copy"] = dict(cast("GpuTreeTake", tree_take).planned_copy())
         return plan
 
-    def _preflight(self) -> PreflightResult:
+    def _preflight(self) -> OpenResult:
         """Inspect the tree and refuse what can't be taken, before anything is stopped."""
         recover_dead_operations(self._root)
         # The storage comes first, so that its threads have settled by the time of the pause.
@@ -329,7 +329,7 @@ class TakeParticipant(Participant):
         self._store_seconds_before_pause += seconds
         return seconds
 
-    def _preflight_report(self, predicted: Prediction) -> PreflightResult:
+    def _preflight_report(self, predicted: Prediction) -> OpenResult:
         container = self._tree_take.container
         record = self._record
         # The coordinator's record of the job has the former addresses, whose number grows with the job.
@@ -338,7 +338,7 @@ class TakeParticipant(Participant):
         findings = self.report.findings
         if self._request.digests_connections:
             findings = self._connections.hold_back(findings)
-        result: PreflightResult = {
+        result: OpenResult = {
             "predicted": cast(PredictionJson, predicted.to_json()),
             "findings": [finding.to_json() for finding in findings],
             "outside_ends": outside_ends(findings),
@@ -364,7 +364,7 @@ class TakeParticipant(Participant):
         """Return why pages are expected to be stored within the pause; empty if they are not."""
         return list(map(str, self._budget.findings(goes_on=True))) if self._budget else []
 
-    def _open(self) -> PreflightResult:
+    def _open(self) -> OpenResult:
         preflight_result = self._preflight()
         self._tree_take.open()
         return preflight_result
@@ -384,14 +384,14 @@ class TakeParticipant(Participant):
         return {**self._tree_take.drain.facts, "unread_terminals": self._tree_take.unread_terminals()}
 
     def receive_input(self, data: ShadowInput | PagesInput | UploadInput) -> None:
-        # The input of PAGES is the answer to the digest, under `unbalanced`. SHADOW's may have no key.
+        # The input of PAGES is the answer to the digest, under `unbalanced`.
         if "is_left_to_agents" in data:
             self._agents_upload = data["is_left_to_agents"]
         elif "unbalanced" in data:
             self._connections.unbalanced = frozenset(data["unbalanced"])
             self._sends_outline = True
         else:
-            self._unheld = [InTransitEnd(*end) for end in data.get("unheld", ())]
+            self._unheld = [InTransitEnd(*end) for end in data["unheld"]]
 
     def _shadow(self) -> ShadowResult:
         tree_take = self._tree_take
@@ -457,7 +457,7 @@ class TakeParticipant(Participant):
 
         findings = self._connections.unmatched_findings() + tree_take.notes[reported_note_count:]
         seconds = runtime.monotonic() - started_at + self._store_seconds_before_pause
-        result = storage.result(manifest, report.extra_memory_bytes, seconds)
+        result = cast(PagesResult, storage.result(manifest, report.extra_memory_bytes, seconds))
         result["findings"] = [finding.to_json() for finding in findings]
         result["outside_ends"] = outside_ends(findings)
         node_bound = [finding.evidence for finding in report.findings if finding.variant == NEEDS_NODE]

@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     WriteStatsJson,
 )
 from cw_snapshot.coordinator.protocol.messages.take import (
-    PagesResult,
+    StoredPages,
 )
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -40,7 +40,6 @@ class TakeStorage:
         self._upload: TreeUpload | None = None
         self._is_closed = False
         repository = context.repository()
-        self._repository_is_upgraded = repository.config.upgraded
         self.writer = tree_writer(
             repository,
             _broker(request, repository, context.broker),
@@ -103,11 +102,11 @@ class TakeStorage:
         fix = "let the nodes reach every TCP port of each other's agent address"
         return [Finding("claims-link", Severity.WARNING, what, group.trouble, fix)]
 
-    def result(self, manifest: ManifestRef, extra_memory_bytes: int, seconds: float) -> PagesResult:
+    def result(self, manifest: ManifestRef, extra_memory_bytes: int, seconds: float) -> StoredPages:
         """Describe the stored tree. First check its packs in the store, or list them in the node's cache."""
         writer = self.writer
         group = self._context.group
-        result: PagesResult = {
+        result: StoredPages = {
             "manifest": manifest.digest,
             "size": manifest.size,
             "index": manifest.index,
@@ -117,9 +116,7 @@ class TakeStorage:
             "extra_memory_bytes": extra_memory_bytes,
             "seconds": round(seconds, 3),
         }
-        if manifest.folders is not None and self._repository_is_upgraded:
-            result["upgraded_folders"] = sorted(manifest.folders)
-        elif manifest.folders is not None:
+        if manifest.folders is not None:
             result["folders"] = sorted(manifest.folders)
         if group:
             result["sample"] = group.sample.hex()
@@ -129,10 +126,7 @@ class TakeStorage:
             result["packs_exist"] = writer.packs_exist()
             return result
         cache_backend = self._context.behind()
-        # A tree's share names all the objects that its restore needs. We know the packs that it reuses from
-        # earlier takes only if we have looked them up ourselves, and not the coordinator (see `_broker`).
-        if self._request.previous is not None:
-            result["share"] = cache_backend.share(manifest, writer.needed_packs, writer.folder)
+        result["share"] = cache_backend.share(manifest, writer.needed_packs, writer.folder)
         return {"uncached": cache_backend.troubles[0], **result} if cache_backend.troubles else result
 
     def drain_cache(self) -> take_messages.PacksChecked:
@@ -157,22 +151,20 @@ def _broker(request: NodeTakeRequest, repository: Repository, shared: ChunkBroke
     It skips the chunks that earlier takes have stored, and asks the `shared` broker about the rest.
     """
     previous_take = request.previous
-    if previous_take is None:  # some agent is too old, so the coordinator looks up earlier takes' chunks
-        return shared
     previous_manifest = None
-    if previous_take:  # empty if the tree has no earlier take
+    if previous_take:
         previous_manifest = ManifestRef(
             previous_take["manifest"],
             previous_take["size"],
             locations=previous_take["locations"],
             peers=tuple(previous_take["peers"]),
-            folders=frozenset(previous_take.get("folders") or ()) or None,
+            folders=frozenset(previous_take["folders"] or ()) or None,
         )
     history = TreeHistory(
         request.job,
         request.tree,
         previous_manifest,
         request.group.trees if request.group else (),
-        previous_take.get("group_number"),
+        previous_take["group_number"] if previous_take else None,
     )
     return KnownChunks(repository, history, shared)

@@ -16,9 +16,6 @@ A connection carries one request, with a file's name. The first frame of the rep
 
     _BOUNDS  one frame with the offsets of the file's entries
     _RANGE   the bytes between two offsets, and an empty frame
-    _WHOLE   all bytes, and an empty frame
-
-An agent of an older release (`peer_revision` 0) knows only `_WHOLE`, so it can't send a part of a file.
 """
 
 from __future__ import annotations
@@ -49,9 +46,8 @@ from cw_snapshot.same_step.slot import read_stamp
 _FRAME_BYTES = 4 << 20
 _STREAMS = 16
 _CHECK_INTERVAL = timedelta(seconds=5)
-_WHOLE, _BOUNDS, _RANGE = range(3)
-"""The requests, each with a file's name. An agent of revision 0 knows only the first."""
-_REVISION = 1
+_BOUNDS, _RANGE = range(2)
+"""The requests, each with a file's name."""
 _SPAN = struct.Struct("<QQ")
 _LENGTH_BYTES = 8
 
@@ -101,9 +97,7 @@ def entry_bounds(file: IO[bytes]) -> list[int]:
 
 def offer(folder: RescueFolder, key: bytes) -> int:
     """Serve the folder's files until it is deleted, and return the port."""
-    shake_hands = partial(
-        EncryptedConnection, key=key, most=_FRAME_BYTES, handshake=HANDSHAKE, revision=_REVISION
-    )
+    shake_hands = partial(EncryptedConnection, key=key, most=_FRAME_BYTES, handshake=HANDSHAKE)
     server = KeyedServer("rescue", listen_everywhere(), shake_hands, partial(_answer, folder), HANDSHAKE)
 
     def stop_with_folder() -> None:
@@ -129,7 +123,7 @@ def _answer(folder: RescueFolder, _link: socket.socket, connection: EncryptedCon
         if kind == _BOUNDS:
             connection.send(0, json.dumps(entry_bounds(file), separators=(",", ":")).encode())
             return
-        offset, end = _SPAN.unpack_from(request) if kind == _RANGE else (0, size)
+        offset, end = _SPAN.unpack_from(request)
         stamp = read_stamp(file.fileno())
         file.seek(offset)
         buffer = memoryview(bytearray(min(end - offset, _FRAME_BYTES)))
@@ -206,10 +200,9 @@ class RescueFetch:
         for donor in donors:
             try:
                 with self._connect(donor) as connection:
-                    divisible = len(donors) > 1 and connection.peer_revision > 0
-                    connection.send(_BOUNDS if connection.peer_revision else _WHOLE, name.encode())
+                    connection.send(_BOUNDS, name.encode())
                     sizes[donor] = int(bytes(self._receive(connection)))
-                    donor_bounds = json.loads(bytes(self._receive(connection))) if divisible else []
+                    donor_bounds = json.loads(bytes(self._receive(connection))) if len(donors) > 1 else []
                     if donor_bounds:
                         bounds[donor] = donor_bounds
             except OSError:
@@ -227,10 +220,7 @@ class RescueFetch:
         offset = piece.at
         end = piece.at + piece.end - piece.begin
         with self._connect(piece.donor) as connection:
-            if connection.peer_revision:
-                connection.send(_RANGE, _SPAN.pack(piece.begin, piece.end) + name.encode())
-            else:
-                connection.send(_WHOLE, name.encode())
+            connection.send(_RANGE, _SPAN.pack(piece.begin, piece.end) + name.encode())
             self._receive(connection)  # the file's size, which we know
             frame = self._receive(connection)
             while frame and offset + len(frame) <= end:

@@ -20,7 +20,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.documents import canonical
 from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, Commit, new_snapshot_id, node_manifests
 from cw_snapshot.storage.format.manifest import ManifestRef
-from cw_snapshot.storage.write.safe_commit import ReliedOn, add_commit_safely, commit_safely
+from cw_snapshot.storage.write.safe_commit import NodeChecks, add_commit_safely, commit_safely
 
 _COMMIT_BYTES_PER_TREE = 2 << 10
 """What a tree adds to a commit besides its record, at most: its objects' digests, the times of its pause, and
@@ -101,20 +101,18 @@ def _move_outlines(stored: Sequence[TakenTree], summary: CommitSummary) -> None:
 
 
 def _manifest_of(stored: TakenTree) -> ManifestRef:
-    # After `repo upgrade`, nodes report their packs' folders under another key, which older coordinators must
-    # not see.
-    folders = stored.get("upgraded_folders", stored.get("folders"))
+    folders = stored.get("folders")
     return ManifestRef(
         stored["manifest"],
         stored["size"],
         stored["index"],
-        stored.get("locations"),
-        stored.get("metadata"),
+        stored["locations"],
+        stored["metadata"],
         folders=None if folders is None else frozenset(folders),
     )
 
 
-def write_commit(repository: Repository, relied_on: ReliedOn, pending: Commit, *, keep_id: bool) -> str:
+def write_commit(repository: Repository, relied_on: NodeChecks, pending: Commit, *, keep_id: bool) -> str:
     """Write the snapshot's commit, and return the snapshot's id. With `keep_id`, first try to write `pending`
     unchanged, because the agents' caches already hold the snapshot under its id. Otherwise, or if that is not
     possible, the repository chooses the id and which snapshots it follows.

@@ -33,12 +33,12 @@ def previous_snapshot(request: TakeRequest, executor: Executor, repository: Repo
     return last_commit
 
 
-def deduplication_groups(job: str, executor: Executor, last_commit: Commit | None) -> list[list[int]]:
+def deduplication_groups(executor: Executor, last_commit: Commit | None) -> list[list[int]]:
     """Return the groups of trees that settle among themselves who uploads a chunk that several have.
 
-    There are no groups if the coordinator settles that for all.
+    A job on one machine has one tree, and no group.
     """
-    if not executor.claims_in_groups(job):
+    if not executor.in_cluster:
         return []
     if last_commit is None:
         return choose_groups(len(executor.nodes))
@@ -49,15 +49,15 @@ def deduplication_groups(job: str, executor: Executor, last_commit: Commit | Non
 
 def previous_trees(
     last_commit: Commit | None, trees: int, groups: Sequence[Sequence[int]]
-) -> list[PreviousTree]:
+) -> list[PreviousTree | None]:
     numbers = {tree: number for number, group in enumerate(groups) for tree in group}
     return [_previous_tree(last_commit, tree, numbers.get(tree)) for tree in range(trees)]
 
 
-def _previous_tree(last_commit: Commit | None, tree: int, group_number: int | None) -> PreviousTree:
+def _previous_tree(last_commit: Commit | None, tree: int, group_number: int | None) -> PreviousTree | None:
     ref = tree_of(last_commit, tree)
     if ref is None:
-        return {}
+        return None
     return {
         "manifest": ref.digest,
         "size": ref.size,

@@ -96,12 +96,11 @@ class PostSnapshotFilesReview:
 
     def read_plans(self, plans: Mapping[str, RestorePlanResult]) -> None:
         """Fill :attr:`entries` and :attr:`notes` from each participant's result of the phase PLAN."""
-        # `later` is the result of a tree's search. An older agent does not search, and omits the key.
-        results = [plan["later"] for plan in plans.values() if "later" in plan]
+        results = [plan["later"] for plan in plans.values()]
         self._checkpoints = list(dict.fromkeys(path for later in results for path in later["checkpoints"]))
         others = (path for later in results for path in later["others"])
         self.entries = list(dict.fromkeys([*self._checkpoints, *others]))
-        self.has_checkpoints = any(later.get("has_checkpoints") for later in results)
+        self.has_checkpoints = any(later["has_checkpoints"] for later in results)
         self.notes = []
         if self.entries:
             self.notes.append(
@@ -116,16 +115,13 @@ class PostSnapshotFilesReview:
             self.notes.append(
                 f"the search for later checkpoints has left out {first_names(unsearched, _MAX_NAMES_SHOWN)}"
             )
-        with_old_agents = [name for name, plan in plans.items() if "later" not in plan]
-        if with_old_agents and self._sets_aside:
-            names = first_names(with_old_agents, _MAX_NAMES_SHOWN)
-            self.notes.append(f"the agent of {names} is too old to set checkpoints aside")
 
     def node_input(self) -> PostSnapshotInput:
         """Return what the nodes need before they change files, such as the folders of other jobs."""
-        message: PostSnapshotInput = {"later_entries": first_names(self.entries, _MAX_NAMES_SHOWN)}
-        if self.has_checkpoints:
-            message["has_checkpoints"] = True
+        message: PostSnapshotInput = {
+            "later_entries": first_names(self.entries, _MAX_NAMES_SHOWN),
+            "has_checkpoints": self.has_checkpoints,
+        }
         if not (self._sets_aside and self._checkpoints):
             return message
         # If this fails, the message lacks `other_jobs`, and the nodes then move nothing.

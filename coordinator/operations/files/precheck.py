@@ -4,7 +4,7 @@ For that check a node needs its tree's metadata from the snapshot. There are two
 
 1. CHECK_STORED_FILES, only for a large job, tells each node where to read the metadata itself.
 2. CHECK_FILES carries the metadata. It is asked for all trees of a small job, and for those whose nodes could
-   not read the metadata or are too old for the first question.
+   not read the metadata.
 
 The fields that both questions have are a tree's *terms*.
 """
@@ -15,7 +15,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, is_too_old
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.config.open_repository import repository_url
 from cw_snapshot.coordinator.config.settings import Settings
@@ -57,7 +57,7 @@ def refused_files(
     """Return a line for each file at which a restore would be refused.
 
     A node that can't be asked refuses nothing. The restore checks everything again, and the job must not stay
-    down because of an old agent.
+    down because a check could not be made.
 
     :param places: the node of each tree, and the pid of a waiting container's standby, or 0.
     :param choices: the values of `--files` that the restore may have.
@@ -124,7 +124,7 @@ def _stored_question(
         # `peers` are the trees with which this one was deduplicated. They hold only pages for it, and the
         # check reads no pages.
         without_peers = replace(ref, peers=())
-        caches = repository.cache_locations(commit.snapshot, without_peers, knows_shares=True).to_json()
+        caches = repository.cache_locations(commit.snapshot, without_peers).to_json()
     return {
         **terms,
         "url": repository_url(settings),
@@ -138,9 +138,7 @@ def _stored_question(
 
 
 def _needs_metadata(answer: StoredFilesAnswer | CwError) -> bool:
-    if isinstance(answer, CwError):
-        return is_too_old(answer)
-    return answer.get("needs_metadata", False)
+    return not isinstance(answer, CwError) and answer["needs_metadata"]
 
 
 def _questions_with_metadata(

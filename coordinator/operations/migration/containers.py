@@ -16,7 +16,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster import gpu_nodes
-from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes
 from cw_snapshot.coordinator.cluster.standbys import (
@@ -103,8 +103,7 @@ def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tupl
     """
     record = executor.store.cluster.find(request.job)
     if record is None or record.in_containers:  # the id may have been that of several containers before
-        # Ask the first source node as if the job had one container there. An older agent answers
-        # `unknown-topic`.
+        # Ask the first source node as if the job had one container there.
         assumed_job = ClusterJob(
             request.job, incarnation=0, nodes=list(request.sources[:1]), command=[], started=""
         )
@@ -113,14 +112,8 @@ def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tupl
             if answer["job"] is None:  # a container that no cw-standby tends has no such record
                 raise ContainerMigrationError(job=request.job)
             return ClusterJob(**answer["job"]), True
-        if record is None and answer.code not in ("job-not-found", "unknown-topic"):
+        if record is None and answer.code != JobNotFoundError.code:
             raise answer
-        if record is None and answer.code == "unknown-topic":
-            why = (
-                f"the agent of {assumed_job.nodes[0]} is too old to say whether this name is a container's; "
-                "upgrade that agent"
-            )
-            raise JobNotFoundError(job=request.job, evidence=[why])
     return executor.job(request.job), False
 
 
@@ -154,11 +147,7 @@ class ContainerMoves:
         self._job = job
         self._executor = executor
         self.alone = alone
-        answers = _ask(job, executor.cluster, alone=alone)
-        for tree, answer in answers.items():
-            if isinstance(answer, CwError) and answer.code == "unknown-topic":
-                raise AgentTooOldError(node=job.nodes[tree])
-        self._old_containers = answers_of(answers)
+        self._old_containers = answers_of(_ask(job, executor.cluster, alone=alone))
         if not all(container["standby"] for container in self._old_containers.values()):
             raise ContainerMigrationError(job=job.id)
         self._node_keeps_record = alone or not executor.store.cluster.shared

@@ -120,7 +120,9 @@ class HarmCheck:
         """Ask these trees' agents until their NCCL communicators are up. Return the unconfirmed trees."""
         cut = self.done.results(migration_messages.CUT)
         plans = self.participants.of_sources(self.done.results(migration_messages.PLAN))
-        ranks = {tree: cut.get(self.participants.before[tree], {}).get("ranks", 0) for tree in trees}
+        # A worker that has died before the cut has not counted its ranks.
+        counted = {name: result["ranks"] for name, result in cut.items()}
+        ranks = {tree: counted.get(self.participants.before[tree], 0) for tree in trees}
         most_bytes = max(plan["gpu_bytes"] for plan in plans.values())
         limit = deadlines.nccl_resumed(deadlines.nccl_up(self.executor.settings.nccl_timeout, most_bytes))
         alone = bool(self.containers and self.containers.alone)

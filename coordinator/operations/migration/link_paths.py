@@ -23,7 +23,7 @@ def link_paths(
     node: str, source: wire.NodeFacts, destination: wire.NodeFacts, chosen: Sequence[str]
 ) -> dict[str, str]:
     """Return the addresses from which the source `node` sends pages, each with the destination's address on
-    the interface of that name, or "". Older agents use only the first.
+    the interface of that name, or "".
 
     Unless interfaces are `chosen`, the source's first interface is used, and all that both nodes have.
     """

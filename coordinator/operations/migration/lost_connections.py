@@ -93,7 +93,7 @@ def receiving_ports(sockets: Sockets) -> set[tuple[int, int]]:
 
 
 def idle_flows(sockets: Sockets) -> set[Flow]:
-    """Return the connections that are known to be idle. Agents of the first three releases don't say."""
+    """Return the connections that are known to be idle."""
     return {flow_of(socket) for socket in chain.from_iterable(sockets.values()) if socket.get("idle")}
 
 

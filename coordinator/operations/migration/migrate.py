@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from functools import partial
 
-from cw_snapshot.coordinator.cluster import leases, mirrors
+from cw_snapshot.coordinator.cluster import mirrors
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import defer_signals
@@ -52,13 +52,10 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
     SourceInput,
 )
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey, ResultT
-from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
-from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.service import ADDRESS_CHANGES_PROTOCOL, GPU_MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity, merge_similar
@@ -175,7 +172,7 @@ class _Migration:
             )
             for tree, node in self._participants.destinations.items()
         }
-        self._requests = self._node_requests(agents.facts)
+        self._requests = self._node_requests()
         self._transport = executor.open_named_transport(
             self._participants.names, self._participants.nodes, self._requests
         )
@@ -187,8 +184,6 @@ class _Migration:
         executor = self._executor
         job = self._job
         agents = executor.connect(job.id, self._participants.nodes)
-        if self._request.gpu or self._containers:
-            agents.require_protocol(self._participants.nodes, GPU_MIGRATION_PROTOCOL)
         gpu_targets.require_verdicts(
             job.labels, executor.cluster, [*self._participants.destinations.values()], executor.settings
         )
@@ -221,7 +216,7 @@ class _Migration:
         rounds = QuiesceRounds(search, step_wait)
         return PhaseDriver(barrier, self._transport, limits, self._executor.bytes_done, rounds)
 
-    def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
+    def _node_requests(self) -> list[NodeMigrationRequest]:
         """Return a request for each tree where it runs now, followed by one for each destination."""
         decider = DecidingNode(
             self._participants.deciding_node,
@@ -241,12 +236,8 @@ class _Migration:
         former = self._job.former_addresses
         digest = former_changes.digest_of(former) if former else ""
         node_requests = [
-            node_request(
-                tree,
-                MigrationRole.STAYING,
-                former_digest=digest if facts[node].protocol >= ADDRESS_CHANGES_PROTOCOL else "",
-            )
-            for tree, node in enumerate(self._job.nodes)
+            node_request(tree, MigrationRole.STAYING, former_digest=digest)
+            for tree in range(len(self._job.nodes))
         ]
         for tree in self._participants.destinations:
             host, *more_hosts = self._paths[tree]
@@ -418,9 +409,6 @@ class _Migration:
         """Give each destination its source's plan."""
         plans = self._of_sources(migration_messages.PLAN)
         self._executor.stage("measure" if self._plan_only else "ahead")
-        source_leases: list[LeaseJson | None] = [plan.get("lease") for plan in plans.values()]
-        if any(source_leases):
-            self._executor.agents.require_protocol(self._participants.nodes, leases.PROTOCOL)
         inputs = {}
         for tree, plan in plans.items():
             container = (

@@ -185,11 +185,10 @@ class _PodMigration:
             state = next((entry for entry in answers[node]["trees"] if entry["tree"] == tree), None)
             if state is None or state["state"] != "running":
                 raise JobNotRunningError(job=job.id, state=f"has no running tree {tree} on {node}")
-            name = answers[node].get("pods", {}).get(str(tree))
+            name = answers[node]["pods"][str(tree)]
             if not name:
-                refusals.append(
-                    refusal("pod-unknown", "the agent is too old to migrate pods", node, "upgrade it")
-                )
+                fix = "stop the job with `take --stop`, and start its pods again"
+                refusals.append(refusal("pod-unknown", f"the record of tree {tree} names no pod", node, fix))
                 continue
             pod = self._api.get(pod_path(self._namespace, name), dict, cached=False)
             if pod:

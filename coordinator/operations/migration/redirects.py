@@ -37,7 +37,7 @@ class PortRedirects:
         self._change = change
         self._job = change.job
         self._listeners: dict[int, Sequence[str]] = {}
-        """By tree: ADDRESS:PORT of the listeners given to :meth:`keep_ports`. Older agents report none."""
+        """By tree: ADDRESS:PORT of the listeners given to :meth:`keep_ports`."""
 
     def _staying_trees(self) -> Iterator[tuple[int, list[str]]]:
         """Yield each tree that does not migrate, with its node's addresses."""
@@ -120,7 +120,7 @@ class PortRedirects:
         ports = sorted({redirect.port for redirect in self.kept_ports(sockets)})
         if ports:
             what += f", except those to TCP port {', '.join(map(str, ports))}"
-        # Tree 0 has MASTER_ADDR. If its agent is too old to list its listeners, none of its ports is kept.
+        # Tree 0 has MASTER_ADDR. If its node has not listed its listeners, none of its ports is kept.
         master_is_cut_off = 0 in self.displaced.values() and 0 not in self._listeners
         yield Finding(
             "former-node",
@@ -202,7 +202,7 @@ class PortRedirects:
         trees = [
             tree for tree, node in enumerate(self._job.nodes) if redirect.to in self._change.addresses[node]
         ]
-        if not trees or not all(tree in self._listeners for tree in trees):  # an older agent has not said
+        if not trees or not all(tree in self._listeners for tree in trees):  # their listeners are not known
             return False
         return not any(
             redirect.port in listening_ports(self._listeners[tree], [redirect.to]) for tree in trees

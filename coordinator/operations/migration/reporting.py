@@ -44,7 +44,7 @@ def fill_report(
     if len(resumed) == len(participants.nodes):
         report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())
     report.trees = [_tree_report(tree, done, participants, rerouting) for tree in participants.destinations]
-    treatments = (cut.get("communicators") for cut in done.results(migration_messages.CUT).values())
+    treatments = (cut["communicators"] for cut in done.results(migration_messages.CUT).values())
     report.communicators = next(filter(None, treatments), None)
     measured = done.results(migration_messages.PRE_COPY).values()
     report.gpu_pauses = [figures["gpu_pause"] for figures in measured if "gpu_pause" in figures]

@@ -1,8 +1,4 @@
-"""The agents of the nodes that take part in one operation.
-
-They may be of older releases. Each states its protocol version, and a constant such as `GROUPS_PROTOCOL` is
-the first version that has a feature.
-"""
+"""The agents of the nodes that take part in one operation."""
 
 from __future__ import annotations
 
@@ -17,8 +13,7 @@ from cw_snapshot.coordinator.operations.remembered_addresses import listening_po
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import ListenersQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError, message_without_node
-from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.protocol.wire.remote_errors import message_without_node
 from cw_snapshot.errors import CwError
 
 
@@ -28,26 +23,6 @@ class ConnectedAgents:
 
     clients: Mapping[str, AgentClient]
     facts: Mapping[str, wire.NodeFacts]
-
-    def all_speak(self, protocol: int) -> bool:
-        return all(facts.protocol >= protocol for facts in self.facts.values())
-
-    def require_protocol(self, nodes: Sequence[str], wanted: int) -> None:
-        """Raise if an agent's protocol is older than `wanted`.
-
-        The agent would refuse too, but gRPC may lose its reason when a stream ends while we write to it.
-        """
-        old_nodes = [node for node in dict.fromkeys(nodes) if self.facts[node].protocol < wanted]
-        if old_nodes:
-            facts = self.facts[old_nodes[0]]
-            evidence = [f"too old: {nodes_text(old_nodes)}"]
-            raise NewerProtocolError(
-                wanted=wanted,
-                node=old_nodes[0],
-                version=facts.version,
-                known=facts.protocol,
-                evidence=evidence,
-            )
 
     @property
     def interfaces(self) -> dict[str, dict[str, list[str]]]:
@@ -90,7 +65,7 @@ class ConnectedAgents:
 
     def listeners(self, job: str, nodes: Collection[str], tree: int | None = None) -> dict[str, list[str]]:
         """Return, by node, ADDRESS:PORT of the TCP listeners of one tree, or of all processes on nodes that
-        the job does not run on. A node whose agent is too old to tell is left out.
+        the job does not run on. A node that does not permit the question to this caller is left out.
         """
         question = ListenersQuestion(job=job, tree=tree)
         answers = ask_each(topics.LISTENERS, {node: (self.clients[node], question) for node in nodes})
@@ -98,7 +73,7 @@ class ConnectedAgents:
         for node, answer in answers.items():
             if not isinstance(answer, CwError):
                 listeners[node] = answer["listeners"]
-            elif answer.code not in ("unknown-topic", "agent-too-old", "not-permitted"):
+            elif answer.code != "not-permitted":
                 raise answer
         return listeners
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson
-from cw_snapshot.legacy.finding_texts import connection_ends
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE
 from cw_snapshot.snapshot.network.tcp.digests import ConnectionEnd
 
@@ -27,9 +26,7 @@ def without_inner_connections(
     unmatched: dict[tuple[str, int], ConnectionEnd] = {}  # by tree and index of the finding
     for tree, tree_findings in findings.items():
         indexes = [index for index, finding in enumerate(tree_findings) if finding["code"] == TCP_OUTSIDE]
-        # An older agent sends no `outside_ends`.
-        tree_ends = ends.get(tree) or [connection_ends(tree_findings[index]["evidence"]) for index in indexes]
-        unmatched |= {(tree, index): end for index, end in zip(indexes, tree_ends, strict=True)}
+        unmatched |= {(tree, index): end for index, end in zip(indexes, ends[tree], strict=True)}
 
     inner = set()
     for table in (former, redirected_ports) if redirected_ports else (former,):

@@ -19,7 +19,7 @@ def add_up_copies(plans: Mapping[str, TreeReportJson]) -> dict[str, TreeReportJs
     added_up = {tree: plan.copy() for tree, plan in plans.items()}
     copies = {}
     for tree, plan in added_up.items():
-        if "planned_copy" in plan:  # neither a tree without GPU memory nor an older agent sends it
+        if "planned_copy" in plan:  # only a tree with GPU memory has it
             copies[tree] = cast(PlannedHostCopy, plan.pop("planned_copy"))
             check(copies[tree], PlannedHostCopy, f"The plan of {tree}")
     for tree, fit in planned_fits(copies).items():

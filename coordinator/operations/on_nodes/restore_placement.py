@@ -15,7 +15,6 @@ from cw_snapshot.coordinator.operations.remembered_addresses import keep_remembe
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
 from cw_snapshot.coordinator.protocol.messages.take import TreeOutline
-from cw_snapshot.coordinator.protocol.wire.service import NCCL_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.snapshot.network.tcp import resets
@@ -33,13 +32,6 @@ def place_on_nodes(
     agents: ConnectedAgents,
 ) -> RestorePlacement:
     """Work out the job's new addresses, given each tree's node. The caller fills in the incarnation."""
-    summary = summary_of(commit)
-    times = summary.get("take", {}).get("node_times", {})
-    # Only the take of an NCCL job has the phase DOWN, which ends its communicators.
-    uses_nccl = any("down" in tree_times for tree_times in times.values())
-    if uses_nccl and not agents.all_speak(NCCL_PROTOCOL):
-        raise PlacementError(nodes=nodes_text(executor.nodes), evidence=["an agent is too old for NCCL jobs"])
-
     # An outline is a short form of a tree's metadata. It leaves out the connections within the job, so
     # the whole metadata is read below if those turn out to matter.
     outlines = outlines_of_trees(repository, commit)

@@ -3,9 +3,10 @@
 mypy checks both the code that writes a message and the code that reads it. The receiver also checks each
 message as it arrives (`checks.py`).
 
-Different releases meet on this wire, so messages only gain fields. Never rename a key, or add a value to a
-`Literal` that an older release receives. Declare every new key as `NotRequired` (or in a class with
-`total=False`), because older senders omit it.
+Both ends of a message are of one release, so a key is required unless a sender may have nothing to put there.
+Three kinds of type outlive a release, and their readers must allow for the keys that earlier ones left out:
+what is stored (`summary.py`, `records.py`, and any type that says so), what our programs inside a job report
+(`RankStatus`, the fields that a hook or a wrapper supplies), and the messages of leases.
 
 One gap: mypy accepts any key in `.get()` and `in`. A misspelled `.get()` returns `object`, which fails
 wherever a type is needed, but not in a bare test or comparison. There, assign it to a typed variable first.

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from typing import NotRequired, TypedDict
+from typing import TypedDict
 
 
 class CacheLocationsJson(TypedDict):
     job: str
     peers: dict[str, tuple[str, int, str]]
     objects: dict[str, tuple[int, list[str]]]
-    small: NotRequired[dict[str, str]]
-    whole: NotRequired[bool]
-    listings: NotRequired[list[str]]
+    small: dict[str, str]
+    whole: bool
+    listings: list[str]
 
 
 class CachePinJson(TypedDict):

@@ -1,7 +1,7 @@
 """Checks a message that has just arrived against its declared type.
 
 So a wrong message is refused where it enters, with the name of its field, and not with a KeyError halfway
-through the work. A message that passes is used as it came: fields of a newer release stay in it.
+through the work. A message that passes is used as it came, with any fields that its type does not declare.
 """
 
 from __future__ import annotations

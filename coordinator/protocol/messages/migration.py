@@ -48,15 +48,15 @@ class SourcePlanResult(TypedDict):
 
     outline: OutlineJson
     record: JobRecordJson
-    lease: NotRequired[LeaseJson | None]
+    lease: LeaseJson | None
     port: int
     """The TCP port on which the source waits to send its pages."""
-    ports: NotRequired[dict[str, int]]
-    """Such a port for one address of each of the source's interfaces. Older agents listen on only one."""
-    cores: NotRequired[int]
+    ports: dict[str, int]
+    """Such a port for one address of each of the source's interfaces."""
+    cores: int
     processes: int
-    gpu_processes: NotRequired[int]
-    gpu_bytes: NotRequired[int]
+    gpu_processes: int
+    gpu_bytes: int
 
 
 class StayingPlanResult(TypedDict):
@@ -76,9 +76,9 @@ class SourceDumpResult(DumpResult):
 class CutResult(TypedDict):
     """What a participant reports once its ranks stand at the quiesce point (phase CUT)."""
 
-    ranks: NotRequired[int]
+    ranks: int
     """How many processes of the tree have NCCL communicators."""
-    communicators: NotRequired[str | None]
+    communicators: str | None
     """Whether those are `kept` or `recreated`."""
 
 
@@ -145,13 +145,13 @@ class PreCopyInput(SourcePlanResult):
     of its tree.
     """
 
-    node: NotRequired[str]
+    node: str
     """The destination's own name in the cluster."""
-    paths: NotRequired[dict[str, str]]
+    paths: dict[str, str]
     """The source's further addresses from which to fetch pages. Each maps to the destination's address on
     the interface with the same name as the source's (eth1 for eth1), or to "" if there is none.
     """
-    container: NotRequired[ContainerMigrationInfo]
+    container: ContainerMigrationInfo
 
 
 @final
@@ -180,7 +180,7 @@ class RebuildInput(TypedDict):
 
     routes: RouteChanges
     container: NotRequired[ContainerMigrationInfo]
-    unheld: NotRequired[list[Any]]
+    unheld: list[Any]
     """TCP connection ends that criu could not dump, since no descriptor holds them (not yet accepted, or
     closed); each is an `InTransitEnd` as a list.
     """

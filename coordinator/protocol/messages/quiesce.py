@@ -95,7 +95,7 @@ class RankStatus(TypedDict):
     """The numbers of NCCL calls: by communicator `ID` for collectives, by `ID:FROM:TO` for the others."""
     connects: NotRequired[bool]
     """True if our preloaded NCCL wrapper (libcwnccl.so) in this process can connect the ranks of a recreated
-    communicator at once. Older releases leave that to the first NCCL call that needs a connection.
+    communicator at once. Older wrappers leave that to the first NCCL call that needs a connection.
     """
     simulates: NotRequired[bool]
     """Only from a wrapper that connects them for collectives too: whether it need not launch any for that."""
@@ -106,7 +106,7 @@ class RankStatus(TypedDict):
     refusals: NotRequired[list[str]]
     """The features of NCCL that the process uses and that can't be recreated."""
     keep: NotRequired[KeepStatus]
-    """Only from a process that was started with `--keep-communicators`, through an agent that knows it."""
+    """Only from a process that was started with `--keep-communicators`."""
 
 
 class BriefStatuses(TypedDict):
@@ -147,7 +147,7 @@ class RankGroupJson(TypedDict):
     """
     binds: bool
     """True if our preloaded NCCL wrapper (libcwnccl.so) in these ranks can recreate their communicators over
-    another NIC than before. Older releases can't.
+    another NIC than before. Older wrappers can't.
     """
 
 
@@ -156,12 +156,10 @@ class QuiesceReport(TypedDict, total=False):
 
     statuses: list[RankStatus]
     brief: BriefStatuses
-    """In place of `statuses`, if the coordinator has allowed it and nothing else has changed."""
-    joins_ids: bool
-    """The node understands `RankReply.ids`."""
+    """In place of `statuses`, if nothing else has changed."""
     sites: list[RankGroupJson]
     """The node's ranks, grouped by network namespace and NCCL bootstrap address, with listeners for testing
-    their NICs. Only in the first report, and not from an agent that is too old for that test.
+    their NICs. Only in the first report.
     """
     reached: list[list[str]]
     """The result of the NIC test (step `probe`): for each of the node's groups of ranks, the NICs over which
@@ -190,10 +188,6 @@ class BindReply(TypedDict):
     avoided: NotRequired[list[str]]
     """A line for each failed test connection between nodes that made the coordinator choose another NIC for
     NCCL. Only one node gets this list, so that the user is warned once.
-    """
-    unchecked: NotRequired[list[str]]
-    """The names of the participants whose NICs were not tested before the take, because their agents are too
-    old. Only one node gets this list, so that the user is warned once.
     """
 
 
@@ -242,8 +236,6 @@ class StepEndOutcome(TypedDict):
     step: Literal["sought"]
     why: list[str]
     """Why the job is paused in mid-step after all; empty if all ranks stand at the end of a step."""
-    takes_brief: NotRequired[bool]
-    """The coordinator has kept the statuses of this search's first round, and understands `BriefStatuses`."""
 
 
 QuiesceReply = ProbeReply | BindReply | StepEndOrders | StepEndOutcome | RankReply | FailureReply

@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.snapshot.files.restore.decision_json import FileDecisionJson
 
 
-class StartChecks(TypedDict, total=False):
+class StartChecks(TypedDict):
     """The coordinator's findings about what would make later takes of the restored job fail, and whether any
     such finding refuses the restore (its setting `strict_start`).
     """
@@ -42,14 +42,13 @@ class PostSnapshotEntries(TypedDict):
     others: list[str]
     unfinished: list[str]
     """Folders that were too large to search."""
-    has_checkpoints: NotRequired[bool]
-    """Whether the job has a checkpoint of its own, of any age; only if `RestoreRecord.checkpoints` asks."""
+    has_checkpoints: bool
+    """Whether the job has a checkpoint of its own, of any age, if `RestoreRecord.checkpoints` asks."""
 
 
-class RestoreRecord(JobRecordJson, total=False):
+class RestoreRecord(JobRecordJson):
     """A tree's record from the state directory as it was at the take, sent to a node with the request to
-    restore it. Options that later releases added to that request are also put here, because old agents accept
-    unknown keys in this JSON.
+    restore it. The keys declared here are not stored: the coordinator adds them for this restore.
     """
 
     start: StartChecks
@@ -70,7 +69,7 @@ class PostSnapshotInput(TypedDict):
     """A text that names those paths, for all trees together."""
     other_jobs: NotRequired[dict[str, JobFolders]]
     """If present, newer checkpoints are to be set aside, except in the folders where these jobs write."""
-    has_checkpoints: NotRequired[bool]
+    has_checkpoints: bool
     """Whether any tree has found a checkpoint of the job's own."""
 
 
@@ -88,15 +87,15 @@ class RestorePlanResult(TypedDict):
     it would do about the job's files.
     """
 
-    owner: NotRequired[int]
+    owner: int
     """The uid whose rights the restore uses for the job's files."""
-    uids: NotRequired[list[int]]
+    uids: list[int]
     """The uids that the tree's processes run with."""
     findings: list[FindingJson]
-    start_findings: NotRequired[list[FindingJson]]
+    start_findings: list[FindingJson]
     files: list[FileDecisionJson]
     """What the restore would do about each of the job's files that can't be used as it now is on disk."""
-    later: NotRequired[PostSnapshotEntries]
+    later: PostSnapshotEntries
 
 
 class RestorePagesResult(TypedDict):
@@ -111,7 +110,7 @@ class RestorePagesResult(TypedDict):
 class RestoreGoResult(TypedDict):
     pid: int
     """The pid of the restored tree's root process, in its node's pid namespace."""
-    log_begin: NotRequired[int]
+    log_begin: int
     """The offset in the log at which this incarnation's output begins."""
 
 
@@ -189,7 +188,7 @@ class StoredFilesQuestion(FileCheckTerms):
 
 
 class StoredFilesAnswer(FileCheckAnswer):
-    needs_metadata: NotRequired[bool]
+    needs_metadata: bool
     """The node could not read the metadata, and has checked nothing."""
 
 

@@ -24,8 +24,7 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
 
 _MOST_REPEATED = 1 << 20
-"""If all trees' commands together fit in so many bytes, each record keeps its own, as older releases expect.
-"""
+"""If all trees' commands together fit in so many bytes, each record keeps its own."""
 
 
 class SummaryRecord(JobRecordJson, total=False):
@@ -94,8 +93,7 @@ class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):
     # On one machine:
     original: ProcessIdentity
     """The pid, start time and boot id of the root process that was taken, so that a restore can refuse while
-    it still runs. Its pid namespace is stored separately, in `original_space`, because release 0.1.0 fails on
-    an unknown field here.
+    it still runs. Its pid namespace is stored beside it, in `original_space`.
     """
     original_space: int
 

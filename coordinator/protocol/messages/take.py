@@ -38,7 +38,7 @@ class PredictionJson(TypedDict):
     threads: int
     read_bytes: int
     extra_memory_bytes: int
-    # Later takes correct their predictions with these:
+    # Later takes correct their predictions with these. The records of earlier releases lack them.
     rates: NotRequired[PredictionRatesJson]
     gpu_bytes: NotRequired[int]
     arena_gpus: NotRequired[int]
@@ -46,15 +46,15 @@ class PredictionJson(TypedDict):
 
 
 class OutsideEnds(TypedDict):
-    """Goes with a result's findings. They can't carry it themselves: 56b7c01c refuses more fields there."""
+    """Goes with a result's findings, so that the coordinator can match the two ends of a connection."""
 
-    outside_ends: NotRequired[list[tuple[str, str]]]
+    outside_ends: list[tuple[str, str]]
     """The local and the remote ADDRESS:PORT of each `tcp-outside` finding, in their order."""
 
 
-class TreeReportJson(OutsideEnds):
+class TreeReportJson(TypedDict):
     """The predictions and measurements of one tree's take: a `TreeTakeReport` as JSON, which explains the
-    fields. It is also the result of a dry run.
+    fields. Operations' records store it.
     """
 
     job: str
@@ -80,7 +80,11 @@ class TreeReportJson(OutsideEnds):
     """A `PlannedHostCopy`, in the dry run of a tree with GPU memory."""
 
 
-class PreflightResult(OutsideEnds):
+class TreePlanResult(TreeReportJson, OutsideEnds):
+    """The result of a dry run."""
+
+
+class PreflightResult(TypedDict):
     """What a node has found out about its tree before the pause."""
 
     container: NotRequired[ContainerJson]
@@ -95,8 +99,12 @@ class PreflightResult(OutsideEnds):
     """The tree's root process. A restore checks whether it still lives."""
 
 
+class OpenResult(PreflightResult, OutsideEnds):
+    pass
+
+
 @final
-class ShadowInput(TypedDict, total=False):
+class ShadowInput(TypedDict):
     """Sent with the phase SHADOW to a tree that may be connected to a TCP socket that criu could not dump,
     since no descriptor holds it (not yet accepted, or closed).
     """
@@ -107,7 +115,7 @@ class ShadowInput(TypedDict, total=False):
     """
 
 
-class DumpResult(DumpedConnections, total=False):
+class DumpResult(DumpedConnections):
     unread_terminals: list[str]
     """The tree's terminals that held unread bytes when criu dumped it. The dump lacks those bytes."""
 
@@ -128,9 +136,9 @@ class GpuUse(TypedDict):
 
 
 class PreparedResult(TypedDict):
-    """What a node reports in a take with GPUs before it locks them. Older agents report nothing."""
+    """What a node reports in a take with GPUs before it locks them."""
 
-    record: NotRequired[JobRecordJson | None]
+    record: JobRecordJson | None
     gpu_use: NotRequired[GpuUse]
 
 
@@ -188,15 +196,14 @@ class TreeOutline(TypedDict):
     nvlink_domain: NotRequired[str]
 
 
-class PreviousTree(TypedDict, total=False):
-    """The `ManifestRef` of a tree in the job's previous snapshot. It has all fields or none."""
+class PreviousTree(TypedDict):
+    """The `ManifestRef` of a tree in the job's previous snapshot."""
 
     manifest: str
     size: int
     locations: str | None
     peers: list[str]
     folders: list[str] | None
-    """Older coordinators send neither this field nor the next."""
     group_number: int | None
     """The number of the group of trees within which this tree was deduplicated; see `TreeHistory`."""
 
@@ -219,7 +226,7 @@ class StoredPages(PacksChecked):
 
     share: NotRequired[dict[str, int]]
     """Describes the tree's part of the snapshot in the node's cache (`cache/shares.py`). Present only if the
-    tree's `locations` object names all its packs.
+    take goes to the cache, and empty if that has failed.
     """
     uncached: NotRequired[str]
     """Why some of the data could not be put into the node's cache."""
@@ -232,19 +239,15 @@ class StoredPages(PacksChecked):
     """
     folders: NotRequired[list[str]]
     """See `ManifestRef.folders`."""
-    upgraded_folders: NotRequired[list[str]]
-    """In place of `folders` after `repo upgrade`. An older coordinator takes such a repository for an
-    ordinary one, and may rely on a pack in any folder. So it must not learn of folders to commit.
-    """
     sample: NotRequired[str]
     """A `ChunkSample` of the chunks that the tree has offered to store for its deduplication group. The next
     take forms its groups from these samples.
     """
     outline: NotRequired[TreeOutline]
     """Only in answer to a `PagesInput`."""
-    locations: NotRequired[str | None]
+    locations: str | None
     """See `ManifestRef`, also for the next field."""
-    metadata: NotRequired[str | None]
+    metadata: str | None
     stats: WriteStatsJson
     extra_memory_bytes: int
     seconds: float
@@ -253,7 +256,7 @@ class StoredPages(PacksChecked):
 
 
 class PagesResult(StoredPages, OutsideEnds):
-    findings: NotRequired[list[FindingJson]]
+    findings: list[FindingJson]
     """The findings that were made after the pause, and those that waited for a `PagesInput`."""
     needs_node: NotRequired[str]
     """The evidence of a finding by which every other node would refuse the restore."""
@@ -267,12 +270,12 @@ class TakenTree(PreflightResult, StoredPages):
     needs_node: NotRequired[str]
 
 
-PLAN = PhaseKey[TreeReportJson](Phase.PLAN)
+PLAN = PhaseKey[TreePlanResult](Phase.PLAN)
 """The key under which each participant's report of `take --plan` is returned and read, with that report's
 type. A real take with GPUs also has a phase PLAN, whose key is `PREPARED`.
 """
 PREPARED = PhaseKey[PreparedResult](Phase.PLAN)
-OPEN = PhaseKey[PreflightResult](Phase.OPEN)
+OPEN = PhaseKey[OpenResult](Phase.OPEN)
 SKELETON = PhaseKey[DumpResult](Phase.SKELETON)
 SHADOW = PhaseKey[ShadowResult](Phase.SHADOW)
 GO = PhaseKey[PauseEndResult](Phase.GO)

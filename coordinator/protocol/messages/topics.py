@@ -4,7 +4,7 @@ the types of its question and its answer.
 Each section below declares the types of one subject, and ends with the topics that pair them.
 
 To add one, declare it here as `Topic[Question, Answer](name)`, and give it a row in
-coordinator/node/topics.py. An older agent answers it with the error `unknown-topic`.
+coordinator/node/topics.py.
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ class TreesAnswer(TypedDict):
     trees: list[TreeStateJson]
     idle: bool
     """The node runs no job at all."""
-    pods: NotRequired[dict[str, str]]
-    """By tree number, the name of its Kubernetes pod, or "". Absent from the answers of older agents."""
+    pods: dict[str, str]
+    """By tree number, the name of its Kubernetes pod, or ""."""
 
 
 class RollbackOrder(TypedDict, total=False):
@@ -322,8 +322,6 @@ class CacheLook(TypedDict):
 
     step: Literal["look"]
     job: str | None
-    brief: NotRequired[bool]
-    """Name the objects only of entries whose pins name objects too. Older agents always name all."""
 
 
 class CacheEntryQuestion(JobQuestion):
@@ -331,13 +329,6 @@ class CacheEntryQuestion(JobQuestion):
     """The name of the entry in the agent's cache that this request is about. Each entry holds the data of one
     take.
     """
-
-
-class CachePut(CacheEntryQuestion):
-    step: Literal["put"]
-    name: str
-    data: str
-    """The repository object to store in the node's cache, in base64."""
 
 
 class CacheFill(CacheEntryQuestion):
@@ -350,16 +341,12 @@ class CacheFill(CacheEntryQuestion):
 class CachePinning(CacheEntryQuestion):
     step: Literal["pin"]
     pin: CachePinJson
-    names: list[str]
-    """The repository objects that the cache entry must hold before it is protected from eviction, besides the
-    pin's shares.
-    """
     partner: bool
     """The node runs no tree of the job, and only keeps the second copy of another node's cached data."""
     upload_to: NotRequired[str]
     """For a save: the repository's URL. The agent then uploads the entry, and keeps it until that is done."""
-    incarnation: NotRequired[int]
-    """With `upload_to`: the incarnation that was saved."""
+    incarnation: int
+    """The incarnation that was taken."""
 
 
 class CacheChanges(TypedDict, total=False):
@@ -385,8 +372,8 @@ class CacheEntryJson(TypedDict):
     flags: list[str]
     busy: bool
     objects: dict[str, int]
-    """The size in bytes of each repository object in this cache entry, by name."""
-    complete: NotRequired[list[str]]
+    """The size in bytes of each repository object, by name; empty unless the entry is pinned by index."""
+    complete: list[str]
     """The keys of those shares in the pin of which the entry has every object."""
 
 
@@ -401,13 +388,11 @@ class CacheAnswer(TypedDict, total=False):
     """The TCP port at which other nodes read from this cache. They authenticate with the answer's `key`."""
     key: str
     shelves: list[CacheEntryJson]
-    knows_shares: bool
-    """Absent from the answers of older agents."""
     keeps_saves: bool
     """Whether the agent can upload a save after its job has gone. It can't if its cache is in memory."""
 
 
-CacheQuestion = CacheLook | CachePut | CacheFill | CachePinning | CacheSettle
+CacheQuestion = CacheLook | CacheFill | CachePinning | CacheSettle
 CACHE = Topic[CacheQuestion, CacheAnswer]("cache")
 
 # -- health and slow ranks ----------------------------------------------------------------

@@ -224,36 +224,32 @@ class Reply(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class ToNode(_message.Message):
-    __slots__ = ("begin", "command", "claims", "finish", "reply", "claims_port", "others_advance")
+    __slots__ = ("begin", "command", "finish", "reply", "claims_port", "others_advance")
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
-    CLAIMS_FIELD_NUMBER: _ClassVar[int]
     FINISH_FIELD_NUMBER: _ClassVar[int]
     REPLY_FIELD_NUMBER: _ClassVar[int]
     CLAIMS_PORT_FIELD_NUMBER: _ClassVar[int]
     OTHERS_ADVANCE_FIELD_NUMBER: _ClassVar[int]
     begin: Begin
     command: Command
-    claims: Claims
     finish: Finish
     reply: str
     claims_port: int
     others_advance: Nothing
-    def __init__(self, begin: _Optional[_Union[Begin, _Mapping]] = ..., command: _Optional[_Union[Command, _Mapping]] = ..., claims: _Optional[_Union[Claims, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., reply: _Optional[str] = ..., claims_port: _Optional[int] = ..., others_advance: _Optional[_Union[Nothing, _Mapping]] = ...) -> None: ...
+    def __init__(self, begin: _Optional[_Union[Begin, _Mapping]] = ..., command: _Optional[_Union[Command, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., reply: _Optional[str] = ..., claims_port: _Optional[int] = ..., others_advance: _Optional[_Union[Nothing, _Mapping]] = ...) -> None: ...
 
 class FromNode(_message.Message):
-    __slots__ = ("vote", "claim", "progress", "question", "claims_port")
+    __slots__ = ("vote", "progress", "question", "claims_port")
     VOTE_FIELD_NUMBER: _ClassVar[int]
-    CLAIM_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     QUESTION_FIELD_NUMBER: _ClassVar[int]
     CLAIMS_PORT_FIELD_NUMBER: _ClassVar[int]
     vote: Vote
-    claim: Claim
     progress: Progress
     question: str
     claims_port: int
-    def __init__(self, vote: _Optional[_Union[Vote, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., question: _Optional[str] = ..., claims_port: _Optional[int] = ...) -> None: ...
+    def __init__(self, vote: _Optional[_Union[Vote, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., question: _Optional[str] = ..., claims_port: _Optional[int] = ...) -> None: ...
 
 class Begin(_message.Message):
     __slots__ = ("epoch", "operation", "job", "repository", "pause_limit_seconds", "take", "restore", "move", "tree", "protocol", "repository_key", "uploads")
@@ -324,29 +320,8 @@ class Group(_message.Message):
     def __init__(self, trees: _Optional[_Iterable[int]] = ..., host: _Optional[str] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class BeginRestore(_message.Message):
-    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust", "into", "whereabouts", "locations", "job_addresses")
+    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "files", "redirect_to", "plan_only", "trust", "into", "whereabouts", "locations", "job_addresses")
     class OwnAddressesEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    class PeerAddressesEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    class EndpointsEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    class FormerAddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -359,12 +334,9 @@ class BeginRestore(_message.Message):
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     RECORD_FIELD_NUMBER: _ClassVar[int]
     OWN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    PEER_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     FILES_FIELD_NUMBER: _ClassVar[int]
     REDIRECT_TO_FIELD_NUMBER: _ClassVar[int]
     PLAN_ONLY_FIELD_NUMBER: _ClassVar[int]
-    FORMER_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     TRUST_FIELD_NUMBER: _ClassVar[int]
     INTO_FIELD_NUMBER: _ClassVar[int]
     WHEREABOUTS_FIELD_NUMBER: _ClassVar[int]
@@ -376,18 +348,15 @@ class BeginRestore(_message.Message):
     incarnation: int
     record: str
     own_addresses: _containers.ScalarMap[str, str]
-    peer_addresses: _containers.ScalarMap[str, str]
-    endpoints: _containers.ScalarMap[str, str]
     files: str
     redirect_to: str
     plan_only: bool
-    former_addresses: _containers.ScalarMap[str, str]
     trust: bool
     into: Placeholder
     whereabouts: str
     locations: _containers.RepeatedScalarFieldContainer[str]
     job_addresses: bytes
-    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ..., into: _Optional[_Union[Placeholder, _Mapping]] = ..., whereabouts: _Optional[str] = ..., locations: _Optional[_Iterable[str]] = ..., job_addresses: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., trust: bool = ..., into: _Optional[_Union[Placeholder, _Mapping]] = ..., whereabouts: _Optional[str] = ..., locations: _Optional[_Iterable[str]] = ..., job_addresses: _Optional[bytes] = ...) -> None: ...
 
 class Placeholder(_message.Message):
     __slots__ = ("pid", "starttime", "tether")
@@ -400,7 +369,7 @@ class Placeholder(_message.Message):
     def __init__(self, pid: _Optional[int] = ..., starttime: _Optional[int] = ..., tether: _Optional[int] = ...) -> None: ...
 
 class BeginMove(_message.Message):
-    __slots__ = ("role", "plan_only", "decider", "decider_address", "decider_key", "decides", "link_host", "link_key", "trust", "own_addresses", "peer_addresses", "endpoints", "former_addresses", "nccl_seconds", "more_link_hosts", "former_digest")
+    __slots__ = ("role", "plan_only", "decider", "decider_address", "decider_key", "decides", "link_host", "link_key", "trust", "own_addresses", "peer_addresses", "endpoints", "former_addresses", "nccl_seconds", "more_link_hosts", "former_digest", "containers")
     class OwnAddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -445,6 +414,7 @@ class BeginMove(_message.Message):
     NCCL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MORE_LINK_HOSTS_FIELD_NUMBER: _ClassVar[int]
     FORMER_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    CONTAINERS_FIELD_NUMBER: _ClassVar[int]
     role: str
     plan_only: bool
     decider: str
@@ -461,7 +431,8 @@ class BeginMove(_message.Message):
     nccl_seconds: float
     more_link_hosts: _containers.RepeatedScalarFieldContainer[str]
     former_digest: str
-    def __init__(self, role: _Optional[str] = ..., plan_only: bool = ..., decider: _Optional[str] = ..., decider_address: _Optional[str] = ..., decider_key: _Optional[str] = ..., decides: bool = ..., link_host: _Optional[str] = ..., link_key: _Optional[bytes] = ..., trust: bool = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., nccl_seconds: _Optional[float] = ..., more_link_hosts: _Optional[_Iterable[str]] = ..., former_digest: _Optional[str] = ...) -> None: ...
+    containers: bool
+    def __init__(self, role: _Optional[str] = ..., plan_only: bool = ..., decider: _Optional[str] = ..., decider_address: _Optional[str] = ..., decider_key: _Optional[str] = ..., decides: bool = ..., link_host: _Optional[str] = ..., link_key: _Optional[bytes] = ..., trust: bool = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., nccl_seconds: _Optional[float] = ..., more_link_hosts: _Optional[_Iterable[str]] = ..., former_digest: _Optional[str] = ..., containers: bool = ...) -> None: ...
 
 class Command(_message.Message):
     __slots__ = ("epoch", "phase", "json")
@@ -490,22 +461,6 @@ class Vote(_message.Message):
     yes: bool
     json: str
     def __init__(self, epoch: _Optional[int] = ..., phase: _Optional[str] = ..., yes: bool = ..., json: _Optional[str] = ...) -> None: ...
-
-class Claim(_message.Message):
-    __slots__ = ("request", "chunks")
-    REQUEST_FIELD_NUMBER: _ClassVar[int]
-    CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    request: int
-    chunks: bytes
-    def __init__(self, request: _Optional[int] = ..., chunks: _Optional[bytes] = ...) -> None: ...
-
-class Claims(_message.Message):
-    __slots__ = ("request", "answers")
-    REQUEST_FIELD_NUMBER: _ClassVar[int]
-    ANSWERS_FIELD_NUMBER: _ClassVar[int]
-    request: int
-    answers: bytes
-    def __init__(self, request: _Optional[int] = ..., answers: _Optional[bytes] = ...) -> None: ...
 
 class Progress(_message.Message):
     __slots__ = ("phase", "done_bytes", "total_bytes")

@@ -11,9 +11,7 @@ from typing import Protocol, TypeVar
 _LENGTH = struct.Struct("<I")
 _RECEIVE_BYTES = 1 << 20
 MAX_MESSAGE_BYTES = 64 << 20
-"""The maximum size in bytes of a message between an agent and its worker. The longest ones ask which chunks
-to store, with 32 bytes for each chunk.
-"""
+"""The maximum size in bytes of a message between an agent and its worker, as on a gRPC channel."""
 
 
 class SerializableMessage(Protocol):

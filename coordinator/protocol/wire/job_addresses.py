@@ -7,11 +7,10 @@ each tree's request they would cost the coordinator 22 ms and 2.8 MB for each of
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 
 import zstandard
 
-from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
+from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
 
 _LEVEL = 9
 
@@ -30,26 +29,9 @@ def encode_job_addresses(request: NodeRestoreRequest) -> bytes:
     return zstandard.compress(json.dumps(columns).encode(), _LEVEL)
 
 
-def without_job_addresses(request: NodeRestoreRequest) -> NodeRestoreRequest:
-    """Return a tree's request without what `encode_job_addresses` holds."""
-    return _with_tables(request, peers={}, endpoints={}, former={}, recorded={})
-
-
-def with_job_addresses(request: NodeRestoreRequest, encoded: bytes) -> NodeRestoreRequest:
-    """Return a tree's request with the tables put back."""
+def decode_job_addresses(encoded: bytes) -> list[dict[str, str]]:
+    """Return the tables `peers`, `endpoints` and `former` of `AddressTables`, and then the `former_addresses`
+    of the job's record.
+    """
     columns = json.loads(zstandard.decompress(encoded))
-    tables = [dict(zip(keys, values, strict=True)) for keys, values in columns]
-    peers, endpoints, former, recorded = tables
-    return _with_tables(request, peers, endpoints, former, recorded)
-
-
-def _with_tables(
-    request: NodeRestoreRequest,
-    peers: dict[str, str],
-    endpoints: dict[str, str],
-    former: dict[str, str],
-    recorded: dict[str, str],
-) -> NodeRestoreRequest:
-    assert request.addresses is not None, "trees on agents are placed"
-    addresses = AddressTables(request.addresses.own, peers, endpoints, former)
-    return replace(request, addresses=addresses, record={**request.record, "former_addresses": recorded})
+    return [dict(zip(keys, values, strict=True)) for keys, values in columns]

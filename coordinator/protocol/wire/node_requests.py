@@ -28,8 +28,8 @@ from cw_snapshot.coordinator.protocol.node_requests import (
 )
 from cw_snapshot.coordinator.protocol.transport import PhaseAnswer
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire import remote_errors, service
-from cw_snapshot.coordinator.protocol.wire.job_addresses import with_job_addresses
+from cw_snapshot.coordinator.protocol.wire import remote_errors
+from cw_snapshot.coordinator.protocol.wire.job_addresses import decode_job_addresses
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
@@ -58,23 +58,17 @@ def _decode(message: object, request_type: type[_T], **other_fields: object) -> 
 
 def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begin:
     """Encode a request as the first message to a participant. The caller adds the operation's number (epoch)
-    and id, and the repository's key.
+    and id, the repository's key, and for a restore the job's addresses (job_addresses.py).
 
     :param gpu: the job uses GPUs.
     """
-    # `protocol` is the lowest version that can serve the request. Each newer feature below raises it.
     begin = wire.Begin(
         job=request.job,
         tree=request.tree,
         repository=settings.repository or "",
-        protocol=service.needed_protocol(gpu=gpu),
         uploads=settings.uploads,
     )
     if isinstance(request, NodeTakeRequest):
-        if request.plan_only:
-            begin.protocol = service.PLAN_PROTOCOL
-        if request.nccl:
-            begin.protocol = service.NCCL_PROTOCOL
         begin.pause_limit_seconds = deadlines.pause(settings.pause_limit, stop=request.stop).total_seconds()
         begin.take.CopyFrom(
             _encode(
@@ -88,13 +82,10 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
             )
         )
         if request.group:
-            begin.protocol = service.GROUPS_PROTOCOL
             begin.take.group.CopyFrom(_encode(request.group, wire.Group))
         return begin
 
     if isinstance(request, NodeMigrationRequest):
-        needs_newer_agent = request.gpu or request.containers
-        begin.protocol = service.GPU_MIGRATION_PROTOCOL if needs_newer_agent else service.MIGRATION_PROTOCOL
         begin.pause_limit_seconds = settings.pause_limit.total_seconds()
         begin.move.CopyFrom(_migration_to_wire(request))
         return begin
@@ -108,17 +99,13 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
             manifest=request.manifest.digest,
             manifest_size=request.manifest.size,
             locations=request.manifest.peers,
-            record=json.dumps(request.record),
+            record=json.dumps({**request.record, "former_addresses": {}}),
             own_addresses=request.addresses.own,
-            peer_addresses=request.addresses.peers,
-            endpoints=request.addresses.endpoints,
-            former_addresses=request.addresses.former,
             files=request.files.value,
             redirect_to=str(request.redirect_to or ""),
         )
     )
     if request.into:
-        begin.protocol = service.CONTAINER_PROTOCOL
         begin.restore.into.CopyFrom(_encode(request.into, wire.Placeholder))
     return begin
 
@@ -140,7 +127,7 @@ def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
     )
 
 
-def _address_tables(message: wire.BeginRestore | wire.BeginMove) -> AddressTables:
+def _address_tables(message: wire.BeginMove) -> AddressTables:
     return AddressTables(
         own=dict(message.own_addresses),
         peers=dict(message.peer_addresses),
@@ -176,24 +163,22 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             decider=DecidingNode(move.decider, move.decider_address, move.decider_key),
             addresses=_address_tables(move),
             nccl=timedelta(seconds=move.nccl_seconds) or None,
-            containers=begin.protocol >= service.GPU_MIGRATION_PROTOCOL,
         )
-    restore = begin.restore
-    request = _restore_from_wire(begin, restore)
-    return with_job_addresses(request, restore.job_addresses) if restore.job_addresses else request
+    return _restore_from_wire(begin, begin.restore)
 
 
 def _restore_from_wire(begin: wire.Begin, restore: wire.BeginRestore) -> NodeRestoreRequest:
+    peers, endpoints, former, recorded = decode_job_addresses(restore.job_addresses)
     return _decode(
         restore,
         NodeRestoreRequest,
         job=begin.job,
         tree=begin.tree,
         manifest=ManifestRef(restore.manifest, restore.manifest_size, peers=tuple(restore.locations)),
-        record=json.loads(restore.record or "{}"),
+        record={**json.loads(restore.record), "former_addresses": recorded},
         files=FilePolicy(restore.files),
         redirect_to=Path(restore.redirect_to) if restore.redirect_to else None,
-        addresses=_address_tables(restore),
+        addresses=AddressTables(dict(restore.own_addresses), peers, endpoints, former),
         into=_decode(restore.into, Placeholder) if restore.HasField("into") else None,
     )
 

@@ -181,12 +181,11 @@ class TakenChanges:
             self._survey.copies, held=(), used=(), size=self._survey.spent + resting_bytes, streams={}
         )
 
-    def stream(self, store: FileStore | None, *, may_flush: bool) -> None:
-        """Stream the files that :meth:`preflight` has found at rest; without a `store`, none."""
+    def stream(self, store: FileStore, *, may_flush: bool) -> None:
+        """Stream the files that :meth:`preflight` has found at rest."""
         self._has_streamed = True
-        if store:
-            as_owner = partial(as_its_user, self._root)
-            FileStreamer(self._at_rest, store, self._root, as_owner, may_flush).stream(self._survey.resting)
+        as_owner = partial(as_its_user, self._root)
+        FileStreamer(self._at_rest, store, self._root, as_owner, may_flush).stream(self._survey.resting)
 
     def prefetch(self, mapped: Iterable[str]) -> None:
         """Copy, while the job still runs, those of the container's written files whose ctime would show a

@@ -61,7 +61,7 @@ class AcceptQueueDrain:
         self._blocked_since = 0.0
         self._receivers: set[PortPair] = set()
         """The ports of the tree's connections that can still receive data. Set by :meth:`check`."""
-        self.facts: DumpedConnections = {}
+        self.facts: DumpedConnections = {"unheld": [], "addresses": []}
         """What :meth:`check` found after the dump, as JSON for the coordinator. `unheld` lists the TCP
         connection ends that criu left out because no descriptor holds them, and `addresses` the local
         addresses of the tree's connections.

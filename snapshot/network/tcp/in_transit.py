@@ -77,7 +77,7 @@ class InTransitEnd(NamedTuple):
         )
 
 
-class DumpedConnections(TypedDict, total=False):
+class DumpedConnections(TypedDict):
     """What a tree's dump has found out about its TCP connections; it is sent to the coordinator."""
 
     unheld: list[Any]

@@ -217,12 +217,10 @@ def _thread_names(pid: int) -> Iterator[str]:
                 yield procfs.read_stat(tid).comm
 
 
-def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Finding]:
-    """Yield a warning if the NIC over which NCCL sets up its communicators does not connect all nodes, and
-    one if it could not be tested on some.
+def check_nics(avoided: Sequence[str]) -> Iterator[Finding]:
+    """Yield a warning if the NIC over which NCCL sets up its communicators does not connect all nodes.
 
     :param avoided: descriptions of the network paths that are down, so that another NIC is used.
-    :param unchecked: the nodes whose agents are too old to test their paths.
     """
     if avoided:
         what = (
@@ -230,9 +228,6 @@ def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Fin
             "another NIC"
         )
         yield Finding("nccl-nic", Severity.WARNING, what, "; ".join(avoided), "repair the link")
-    if unchecked:
-        what = "NCCL's first NIC was not tested on all nodes; a take while that NIC is dead ends the job"
-        yield Finding("nccl-nic", Severity.WARNING, what, ", ".join(unchecked), "upgrade their agents")
 
 
 def check_kept(obstacles: Sequence[str]) -> Iterator[Finding]:

@@ -52,8 +52,6 @@ class SimulatedNodes:
         self.zones: dict[str, str] = {}
         self.cache_sizes: dict[str, int] = {}
         """The nodes whose caches have another size."""
-        self.older: set[str] = set()
-        """The nodes that answer like agents that know no shares."""
         self.generation = 0
         """Changes the content of each tree's own files."""
         self._packs, self._takes, self._last = packs, 0, None
@@ -87,8 +85,6 @@ class SimulatedNodes:
     def _ask(self, node: str, question: Any) -> Any:
         asked = json.dumps(question)
         answer: Any = cache_service.answer(node, self._settings_of(node), json.loads(asked))
-        if node in self.older:
-            answer.pop("knows_shares", None)
         answered = json.dumps(answer)
         self.message_bytes[node] += len(asked) + len(answered)
         return json.loads(answered)
@@ -142,7 +138,7 @@ class SimulatedNodes:
 
     def take(self, *, durable: bool = False) -> Commit:
         with self.taking() as (replication, pending, results):
-            assert replication.replicate(pending, ChunkIndex(()), results), replication.why_not
+            assert replication.replicate(pending, results), replication.why_not
         replication.drop_older()
         if durable:
             assert self.repository.add_commit(pending)
@@ -157,7 +153,7 @@ class SimulatedNodes:
         """Read a tree of the newest snapshot on `node`. Return the kinds of sources that it used."""
         commit = found.snapshots[0].commit
         ref = commit.nodes[tree].ref
-        told = json.dumps(found.repository.cache_locations(commit.snapshot, ref, knows_shares=True).to_json())
+        told = json.dumps(found.repository.cache_locations(commit.snapshot, ref).to_json())
         self.message_bytes[node] += len(told)
         where = CacheLocations(**json.loads(told))
         with closing(NearestFirstBackend(str(self.store), where, node, self.cache(node))) as near:

@@ -7,13 +7,11 @@ from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.protocol.transport import PhaseAnswer, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.errors import CwError
-from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.write.broker import LocalBroker
 
 
 def refused(agent: AgentClient, begin: wire.Begin) -> CwError:
     """Why a node takes no part in an operation."""
-    links = AgentTransport({"n1": agent}, {"n1": begin}, LocalBroker(ChunkIndex(())))
+    links = AgentTransport({"n1": agent}, {"n1": begin})
     arrived = links.inbox.get(timeout=30)
     links.close()
     assert isinstance(arrived.what, PhaseAnswer | StreamEnded)

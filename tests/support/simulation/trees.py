@@ -140,7 +140,7 @@ class TreeTake(_Pauser):
         super().__init__(tree)
         self.without_shadow: list[str] = []
         self.plugin_stats: dict[str, object] = {}
-        self.drain = SimpleNamespace(facts={}, refuse_awaited=lambda _: None)
+        self.drain = SimpleNamespace(facts={"unheld": [], "addresses": []}, refuse_awaited=lambda _: None)
         self._name = name
 
     def skeleton(self) -> None:
@@ -305,7 +305,7 @@ class MigrationSource(PausedPeer):
 
     def __init__(self, tree: SimpleNamespace, **_: object) -> None:
         super().__init__(tree)
-        self.connections = SimpleNamespace(facts={})
+        self.connections = SimpleNamespace(facts={"unheld": [], "addresses": []})
         self.stats = {"ahead_bytes": 0, "changed_bytes": 0, "ahead_pause_seconds": 0.0}
 
     def preflight(self, _: TreeSize) -> list[Finding]:

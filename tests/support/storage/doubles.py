@@ -175,7 +175,6 @@ class Clock:
     def rule(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """From now on this machine's clock is this one."""
         monkeypatch.setattr("cw_snapshot.storage.catalog.trash.boot_clock", self)
-        monkeypatch.setattr("cw_snapshot.storage.catalog.pack_catalog.boot_clock", self)
 
 
 class MemoryBackend(Backend):

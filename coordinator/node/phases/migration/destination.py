@@ -111,11 +111,11 @@ class DestinationParticipant(MigrationParticipant):
         more_paths = self._more_paths()
         for source_port in {port, *(path.port for path in more_paths)}:
             old_addresses.exempt_port(source_port)
-        common_cores = min(cores(), self._source.get("cores", 1))
+        common_cores = min(cores(), self._source["cores"])
         self._stream.connect(port, request.link_key, deadlines.DIAL, more_paths, common_cores)
 
         if self._tree is not None:
-            self._tree.gpus.prepare(self._source.get("gpu_processes", 0))
+            self._tree.gpus.prepare(self._source["gpu_processes"])
             self._tree.pre_copy()
             if request.gpu:  # the pause begins before OPEN
                 self._tree.open()
@@ -123,10 +123,10 @@ class DestinationParticipant(MigrationParticipant):
 
     def _more_paths(self) -> list[PagePath]:
         """Return the further addresses at which the source serves pages, each with our address to use."""
-        ports = self._source.get("ports", {})
+        ports = self._source["ports"]
         return [
             PagePath(source_host, ports[source_host], own_host, deadlines.DIAL / 4)
-            for source_host, own_host in self._source.get("paths", {}).items()
+            for source_host, own_host in self._source["paths"].items()
             if source_host in ports
         ]
 
@@ -234,9 +234,9 @@ class DestinationParticipant(MigrationParticipant):
         self._store.save(self._saved_record)
         self._routes = TreeRoutes(request.job, request.tree, launched.init)
         self._routes.prepare()
-        lease = self._source.get("lease")
+        lease = self._source["lease"]
         if lease:
-            node = self._source.get("node", "an unnamed node")  # older commands don't say
+            node = self._source["node"]
             LeaseGuardProcess(
                 lease, node, self._context.store, request.tree, launched.init, Path(source_record["log"])
             ).confirm()

@@ -66,8 +66,8 @@ class SourceParticipant(MigrationParticipant):
             self._use_own_store()
         self._record = self._store.running(request.job)
         if self._record.standby:
-            # The command is too old to migrate containers. It must get exactly this error: after any other
-            # refusal, its `--or-restart` would stop the job.
+            # The coordinator has chosen no standby for this tree. It must get exactly this error: after any
+            # other refusal, its `--or-restart` would stop the job.
             if not request.containers:
                 raise ContainerMigrationError(job=request.job)
             self._container["standby"] = self._record.standby

@@ -74,7 +74,7 @@ class StayingParticipant(MigrationParticipant):
         """Drop incoming packets from the migrating trees, until the connections to them are rerouted."""
         assert self._routes is not None and self._rerouting is not None
         # `unheld` are connection ends that criu could not dump, since no descriptor holds them.
-        self._tree.check([InTransitEnd(*end) for end in self._rerouting.get("unheld", ())])
+        self._tree.check([InTransitEnd(*end) for end in self._rerouting["unheld"]])
         routes = self._rerouting["routes"]
         # The prepared record gets the whole table, so that the agent can finish if this worker dies.
         if "former_changes" in routes:

@@ -34,29 +34,25 @@ class LaterEntries:
         """
         request = self._request
         # The period whose work this restore discards.
-        lost_period = request.record.get("lost")
-        if lost_period is None:  # an older coordinator
-            return {"checkpoints": [], "others": [], "unfinished": []}
+        lost_period = request.record["lost"]
         job_folder = working_folder(request.into.pid) if request.into else request.record.get("folder", "")
         later = tree_restore.later_files(
             request.job, job_folder, request.record.get("command", ()), lost_period["since"]
         )
         self._files = later
-        use = request.record.get("checkpoints", "ignore")
+        use = request.record["checkpoints"]
         has_checkpoints = use != "ignore" and later.has_own_checkpoint(
             our_paths, only_local=request.tree > 0, yields=use == "yield"
         )
         if not request.plan_only:
             tree_restore.notes += later.put_back()
         later.search(lost_period["until"], our_paths, only_local=request.tree > 0)
-        entries: PostSnapshotEntries = {
+        return {
             "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
             "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
             "unfinished": later.unfinished[:_MOST_REPORTED],
+            "has_checkpoints": has_checkpoints,
         }
-        if has_checkpoints:
-            entries["has_checkpoints"] = True
-        return entries
 
     def set_aside(self, other_jobs: dict[str, JobFolders]) -> None:
         if self._files:

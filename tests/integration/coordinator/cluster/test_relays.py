@@ -71,7 +71,9 @@ class Node(Agent):
 
     def ask(self, request) -> wire.Reply:
         self.job(request)
-        return wire.Reply(json=json.dumps({"limit": 5, "port": 1, "key": "", "shelves": []}))
+        return wire.Reply(
+            json=json.dumps({"limit": 5, "port": 1, "key": "", "shelves": [], "keeps_saves": False})
+        )
 
     def relay(self, batches, context):
         def noted():
@@ -137,7 +139,7 @@ class Scene:
 
     def operate(self, shared: wire.Begin | None = None) -> AgentTransport:
         begins = {node: wire.Begin(tree=tree, restore={"snapshot": node}) for tree, node in enumerate(NODES)}
-        return AgentTransport(self.clients, begins, None, shared)
+        return AgentTransport(self.clients, begins, shared)
 
     @property
     def dialled(self) -> list[str]:

@@ -25,7 +25,7 @@ from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory, previous_commit, tree_of
-from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn, commit_safely
+from cw_snapshot.storage.write.safe_commit import NodeChecks, commit_safely
 from tests.support.storage.doubles import (
     DAY,
     SMALL_CHUNKS,
@@ -57,9 +57,9 @@ def take_by(repository: Repository, index: ChunkIndex, data: bytes) -> ManifestR
     return store(repository, {"mem": [(0, data)]}, broker=LocalBroker(index))
 
 
-def commit(repository: Repository, index: ReliedOn, ref: ManifestRef) -> Commit:
+def commit(repository: Repository, checks: NodeChecks, ref: ManifestRef) -> Commit:
     nodes = [NodeManifest("node", ref.digest, ref.size)]
-    return commit_safely(repository, relied_on=index, nodes=nodes, job="job", incarnation=0)
+    return commit_safely(repository, relied_on=checks, nodes=nodes, job="job", incarnation=0)
 
 
 @pytest.mark.slow
@@ -77,12 +77,13 @@ def test_takes_deletions_and_two_prunes_at_once(tmp_path: Path, monkeypatch: pyt
         repository = Repository.open(tmp_path / "repository")
         rng = np.random.default_rng(seed)
         while not stop.is_set():
+            checks = NodeChecks(packs_exist=True)
             index = repository.load_index()
             data = content(rng.integers(0, len(BLOCKS), 3).tolist())
             ref = take_by(repository, index, data)
             time.sleep(float(rng.uniform(0, 0.3)))
             try:
-                made = commit(repository, index, ref)
+                made = commit(repository, checks, ref)
             except PrunedMeanwhileError:
                 counts["late"] += 1
                 continue
@@ -146,7 +147,7 @@ class World:
         self.clock = clock
         self.backend = MemoryBackend(clock)
         self.repository = Repository.init(self.backend, chunker=SMALL_CHUNKS)
-        self.written: list[tuple[ReliedOn, ManifestRef, bytes]] = []
+        self.written: list[tuple[NodeChecks, ManifestRef, bytes]] = []
         self.alive: dict[SnapshotRef, tuple[Commit, bytes]] = {}
 
     def run(self, steps: list[str]) -> None:
@@ -165,9 +166,10 @@ class World:
         if what == "interrupted":
             interrupted_take(self.repository, TINY[which], pack_target=4096)
         if what in ("take", "snapshot"):
+            checks = NodeChecks(packs_exist=True)
             index = self.repository.load_index()
             ref = store(self.repository, {"mem": [(0, TINY[which])]}, broker=LocalBroker(index), threads=1)
-            self.written.append((index, ref, TINY[which]))
+            self.written.append((checks, ref, TINY[which]))
         if what == "node":  # a take that knows only the previous snapshot
             checks = NodeChecks(packs_exist=True)
             history = TreeHistory("job", 0, tree_of(previous_commit(self.repository, "job"), 0))
@@ -175,9 +177,9 @@ class World:
             ref = store(self.repository, {"mem": [(0, TINY[which])]}, broker=known, threads=1)
             self.written.append((checks, ref, TINY[which]))
         if what in ("commit", "snapshot") and self.written:
-            index, ref, data = self.written.pop(0)
+            checks, ref, data = self.written.pop(0)
             with suppress(PrunedMeanwhileError):
-                made = commit(self.repository, index, ref)
+                made = commit(self.repository, checks, ref)
                 self.alive[made.ref] = made, data
         if what == "rm" and self.alive:
             ref_of_oldest = next(iter(self.alive))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import select
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -75,13 +74,8 @@ def test_every_parcel_has_arrived_once_when_send_returns(sender):
     assert sender.wire_bytes < sum(map(len, sent)), "some were compressed"
 
 
-@pytest.mark.parametrize(
-    ("revision", "rate", "size"), [(2, 1e7, BATCH_BYTES), (2, 5e10, LARGEST_BATCH), (1, 5e10, BATCH_BYTES)]
-)
-def test_a_fast_link_gets_large_batches_if_the_destination_takes_them(
-    sender, monkeypatch, revision, rate, size
-):
-    monkeypatch.setattr(page_stream, "_REVISION", revision)
+@pytest.mark.parametrize(("rate", "size"), [(1e7, BATCH_BYTES), (5e10, LARGEST_BATCH)])
+def test_a_fast_link_gets_large_batches(sender, monkeypatch, rate, size):
     monkeypatch.setattr(sender, "_measure", lambda _: (rate, {HOST: rate}))
     monkeypatch.setattr(CompressionChooser, "_SAMPLE_EVERY", 2)
     got = []
@@ -233,19 +227,6 @@ def test_a_full_window_waits_for_the_destination_and_no_sooner(sender):
         finally:
             go.set()
         pages.result()
-
-
-def test_a_destination_of_revision_0_gets_its_pages(sender):
-    with ThreadPoolExecutor(1) as aside, ExitStack() as links:
-        accepted = aside.submit(sender.accept, PATIENT)
-        dialled = [links.enter_context(socket.create_connection((HOST, sender.port))) for _ in range(7)]
-        old = {link: EncryptedConnection(link, KEY, BATCH_BYTES, PATIENT, dialled=True) for link in dialled}
-        accepted.result()
-        sent = aside.submit(sender.send, [pack(b"page")])
-        (link,), _, _ = select.select(dialled, [], [], 30)
-        assert old[link].receive() == (0, b"page")
-        old[link].send(3, bytes(8))
-        sent.result()
 
 
 @settings(max_examples=60, deadline=None, derandomize=True)

@@ -30,8 +30,8 @@ def test_the_coordinator_decides_for_all_nodes() -> None:
     minute = timedelta(minutes=1)
     decided = Settings(threads=3, repository="/r", max_pause=minute, compression=Compression.SMALL)
     assert settings_for(told, own) == decided
-    older = wire.Begin(pause_limit_seconds=60, take=wire.BeginTake())
-    assert settings_for(older, own) == replace(own, max_pause=minute)
+    unset = wire.Begin(pause_limit_seconds=60, take=wire.BeginTake())
+    assert settings_for(unset, own) == replace(own, max_pause=minute)
 
 
 def test_the_coordinator_decides_how_much_is_carried() -> None:

@@ -36,7 +36,7 @@ def test_2048_nodes_with_commands_of_7_kb_commit() -> None:
     assert read.nodes == nodes and records_of(summary_of(read)) == taken
 
 
-def test_a_small_job_s_records_stay_as_older_releases_read_them() -> None:
+def test_a_small_job_s_records_keep_their_commands() -> None:
     assert summary_of_records(records(100)) == {"records": records(100)}
 
 

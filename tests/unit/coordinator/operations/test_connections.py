@@ -16,8 +16,11 @@ CLOSED = InTransitEnd("10.0.0.2", 5, "10.0.0.2", 80, queued=False, complete=Fals
 
 
 def test_an_end_is_told_to_the_tree_that_has_its_remote_address() -> None:
-    dumps = {"n1": {"addresses": ["10.0.0.1"]}, "n2": {"addresses": ["10.0.0.2"], "unheld": [list(QUEUED)]}}
-    assert connections.ends_by_participant(dumps | {"older agent": {}}) == {"n1": {"unheld": [QUEUED]}}
+    dumps = {
+        "n1": {"addresses": ["10.0.0.1"], "unheld": []},
+        "n2": {"addresses": ["10.0.0.2"], "unheld": [list(QUEUED)]},
+    }
+    assert connections.ends_by_participant(dumps) == {"n1": {"unheld": [QUEUED]}}
 
 
 def test_data_of_a_client_that_has_closed_counts_if_it_came_from_a_node_of_the_job() -> None:

@@ -103,7 +103,7 @@ def test_only_the_other_end_at_the_same_time_cancels_an_end() -> None:
     assert take([[end], []], [[], [end[::-1]]])[0] == [warnings([end]), []]
 
 
-def test_beside_an_older_agent_a_tree_reports_every_connection() -> None:
+def test_without_an_answer_to_its_digest_a_tree_reports_every_connection() -> None:
     tree = TreeConnections()
     findings = warnings(mesh(2, 50)[0])
     tree.hold_back(findings)

@@ -31,11 +31,16 @@ def tree(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 def take_and_stop(tree: Mock, finding_code: str) -> TakeReport:
     finding = Finding(finding_code, Severity.WARNING, "what", "evidence", "fix")
-    tree.run_phase.return_value = {"findings": [finding.to_json()], "record": None, "times": {}}
+    nothing_open = {"outside_ends": [], "unread_terminals": [], "unmarked_after": 0.0, "packs_exist": True}
+    tree.run_phase.return_value = {
+        "findings": [finding.to_json()],
+        "record": None,
+        "times": {},
+        **nothing_open,
+    }
     executor = MagicMock(nodes=["n1"], settings=Settings(), in_cluster=False, begun=0.0, tree_report=None)
     executor.op.unwritten = ""
     executor.check_take.return_value = {}
-    executor.claims_in_groups.return_value = False
     executor.record_size.return_value = 0
     executor.replication.return_value = None
     executor.open_transport.return_value = LocalTransport("n1", tree)

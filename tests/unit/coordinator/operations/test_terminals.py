@@ -6,7 +6,7 @@ from cw_snapshot.coordinator.operations.retry import Attempt
 from cw_snapshot.coordinator.operations.terminals import TerminalInUseError, repeat_if_unread
 from cw_snapshot.errors.handling import Retry
 
-UNREAD = [{}, {"unread_terminals": ["/dev/pts/3"]}]
+UNREAD = [{"unread_terminals": []}, {"unread_terminals": ["/dev/pts/3"]}]
 
 
 def after(*codes):
@@ -23,7 +23,7 @@ def test_it_is_repeated_once(attempt):
 @pytest.mark.parametrize(
     ("dumps", "attempt", "gpu"),
     [
-        ([{}, {"unread_terminals": []}], after(), False),
+        ([{"unread_terminals": []}], after(), False),
         (UNREAD, after("terminal-in-use"), False),
         (UNREAD, after("tree-changed", "tree-changed", "tree-changed"), False),
         (UNREAD, after(), True),

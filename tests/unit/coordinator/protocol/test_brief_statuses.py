@@ -30,15 +30,15 @@ def change(status: dict, dice: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_random_calls_on_two_nodes_and_an_older_one(seed: int) -> None:
+def test_random_calls_on_three_nodes(seed: int) -> None:
     dice = random.Random(seed)  # noqa: S311
     ranks = [rank_status(rank) for rank in range(6)]
     ranks[seed % 6]["busy"] = True
-    trees = {"a": ranks[:2], "b": ranks[2:4], "old": ranks[4:]}
+    trees = {"a": ranks[:2], "b": ranks[2:4], "c": ranks[4:]}
     rounds = QuiesceRounds(QuiesceSearch(timedelta(1), timedelta(1)))
     seeking = {name: {"seeking": {"wanted": False, "ranks": own}} for name, own in trees.items()}
-    assert rounds(copy.deepcopy(seeking), 0)["a"]["takes_brief"]
-    reporters = {name: StatusReporter(None if name == "old" else own) for name, own in trees.items()}
+    assert rounds(copy.deepcopy(seeking), 0)["a"]["step"] == "sought"
+    reporters = {name: StatusReporter(own) for name, own in trees.items()}
     targets = {}
     brief = []
     for _ in range(40):
@@ -49,4 +49,4 @@ def test_random_calls_on_two_nodes_and_an_older_one(seed: int) -> None:
         assert {reply["step"] for reply in replies} == {"target"}
         assert [own for reply in replies for own in reply["values"]] == unreached_targets(targets, ranks)
         change(dice.choice(ranks), dice)
-    assert len(brief) > 60 and "old" not in brief
+    assert len(brief) > 90

@@ -35,17 +35,22 @@ def test_one_obstacle_makes_all_destroy_with_one_warning():
     replies = decide(rank(0, ""), rank(1, "an old driver"))
     assert replies["n1"] == {
         "step": "arm",
-        "values": [{COMM: FRESH}],
+        "values": [{COMM: ""}],
+        "ids": {COMM: FRESH},
         "not_kept": ["n2 pid 11: an old driver"],
     }
-    assert replies["n2"] == {"step": "arm", "values": [{COMM: FRESH}]}
+    assert replies["n2"] == {"step": "arm", "values": [{COMM: ""}], "ids": {COMM: FRESH}}
 
 
-def test_graphs_on_one_node_and_an_older_agent_on_another_refuse():
+def test_graphs_on_one_node_and_a_rank_without_the_option_on_another_refuse():
     replies = decide(rank(0, "", [GRAPHS]), rank(1, None))
     assert {reply["step"] for reply in replies.values()} == {"refuse"}
     assert replies["n1"]["why"][0].startswith("n2 pid 11: it was started without --keep-communicators")
 
 
 def test_a_job_without_the_option_gets_no_warning():
-    assert decide(rank(0, None), rank(1, None))["n1"] == {"step": "arm", "values": [{COMM: FRESH}]}
+    assert decide(rank(0, None), rank(1, None))["n1"] == {
+        "step": "arm",
+        "values": [{COMM: ""}],
+        "ids": {COMM: FRESH},
+    }

@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
+from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 
 NICS = ("eth0", "eth1", "eth2")
 Facts = dict[str, Any]
-OLDER = {"statuses": [{"pid": 7, "busy": False, "counts": {}, "comms": [{"id": "A", "rank": 0, "size": 2}]}]}
 
 
 def cut() -> QuiesceSearch:
@@ -23,7 +22,7 @@ def cut() -> QuiesceSearch:
 def node(name: str, comms: str = "A", nics: tuple[str, ...] = NICS, binds: bool = True) -> Facts:
     listeners = {nic: [f"{name}/{nic or 'eth0'}", 1] for nic in ("", *nics)}
     site = {"comms": list(comms), "address": f"{name}/eth0", "listeners": listeners, "token": name}
-    return {**BUSY_REPORT, "sites": [site | {"binds": binds}]}
+    return {"sites": [site | {"binds": binds}]}
 
 
 def choose(
@@ -82,14 +81,3 @@ def test_only_nodes_that_share_communicators_need_each_other() -> None:
     comms = {"n1": "A", "n2": "B", "n3": "AB", "n4": "C"}
     told, _ = choose({name: node(name, own) for name, own in comms.items()}, without("n2/eth0", "n4/eth1"))
     assert [reply["values"] for reply in told.values()] == [["eth1"]] * 3 + [[""]]
-
-
-def test_an_older_agent_waits_and_is_named() -> None:
-    first = {"n1": node("n1"), "n2": OLDER, "n3": node("n3")}
-    told, _ = choose(first, without())
-    assert (told["n1"]["unchecked"], told["n2"]) == (["n2"], {"step": "target", "values": [{}]})
-    assert choose(first, without("n3/eth0"))[0]["n1"]["step"] == "refuse"
-
-
-def test_an_older_coordinator_takes_the_first_question_for_a_busy_rank() -> None:
-    assert cut()({"n1": node("n1")}, 0)["n1"]["step"] == "target"

@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.protocol.quiesce import (
     raise_targets,
     unreached_targets,
 )
+from cw_snapshot.coordinator.protocol.recreating import arguments_with_ids
 
 COMMS = {"A": (0, 1), "B": (0, 2), "W": (0, 1, 2)}
 PROGRAMS = {
@@ -137,7 +138,8 @@ def rounds(cut, now, *ranks):
         f"n{r}": {"statuses": [plain | {"comms": [{"id": "A", "rank": r, "size": 2, **own}]} | own]}
         for r, own in enumerate(ranks)
     }
-    return cut(reports, now)["n1"]
+    reply = cut(reports, now)["n1"]
+    return {"step": "arm", "values": arguments_with_ids(reply)} if reply["step"] == "arm" else reply
 
 
 @pytest.fixture

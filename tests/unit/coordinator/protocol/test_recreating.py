@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.protocol.recreating import arguments_with_ids
 def prepare_or_arm(statuses: list[dict]) -> tuple[str, list]:
     standing = [status | {"counts": {}, "busy": False} for status in statuses]
     reply = QuiesceSearch(timedelta(1), timedelta(1))({"n": {"statuses": standing}}, 0)["n"]
-    return reply["step"], reply["values"]
+    return reply["step"], arguments_with_ids(reply)
 
 
 def statuses_of(groups: list[list[int]], per_root: int = 128) -> list[dict]:
@@ -89,12 +89,12 @@ def test_all_roots_prepare_unless_a_rank_is_too_old() -> None:
     assert prepare_or_arm(statuses) == ("prepare", [{}] * 3)
 
 
-def test_a_node_gets_each_id_once_and_an_older_node_as_before() -> None:
+def test_a_node_gets_each_id_once() -> None:
     statuses = [
         status | {"connects": True, "counts": {}, "busy": False} for status in statuses_of(mesh(2, 4))
     ]
-    reports = {"new": {"statuses": statuses[:4], "joins_ids": True}, "old": {"statuses": statuses[4:]}}
+    reports = {"n1": {"statuses": statuses[:4]}, "n2": {"statuses": statuses[4:]}}
     replies = QuiesceSearch(timedelta(1), timedelta(1))(reports, 0)
-    arguments = [*arguments_with_ids(replies["new"]), *replies["old"]["values"]]
+    arguments = [*arguments_with_ids(replies["n1"]), *arguments_with_ids(replies["n2"])]
     assert repr(arguments) == repr(prepare_or_arm(statuses)[1])  # with their order
-    assert {value for own in replies["new"]["values"] for value in own.values()} == {""}
+    assert {value for own in replies["n1"]["values"] for value in own.values()} == {""}

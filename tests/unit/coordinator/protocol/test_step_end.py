@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
+from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.same_step.between_steps.allocator import free_blocks
 from cw_snapshot.same_step.between_steps.step_ends import OptimizerTurns
@@ -49,7 +49,7 @@ class ModelRank:
             "counts": {COMM: self.calls} if self.with_nccl else {},
             "steps": {"number": self.steps + self.alone, "longest_ms": 1000, "stands": self.stands},
         }
-        return {**BUSY_REPORT, "seeking": {"wanted": True, "ranks": [status]}}
+        return {"seeking": {"wanted": True, "ranks": [status]}}
 
 
 def rounds(seconds: float = 60) -> QuiesceRounds:
@@ -78,7 +78,7 @@ def test_all_ranks_stand_at_the_same_step_soon(with_nccl: bool, most_alone: int)
                 one.sought = True
                 one.stands &= order.get("pass") != one.steps + one.alone
                 run()
-        assert replies["0"] == {"step": "sought", "why": [], "takes_brief": True}, seed
+        assert replies["0"] == {"step": "sought", "why": []}, seed
         assert {(one.stands, one.steps) for one in ranks} == {(True, ranks[0].steps)}, seed
         assert ranks[0].steps <= begun + 5, seed
 
@@ -97,13 +97,10 @@ def test_a_large_job_waits_for_a_late_node() -> None:
     assert [search(reports, now)["n1"]["step"] for now in (0, 10, 10.1)] == ["seek", "seek", "sought"]
 
 
-def test_an_older_agent_or_a_rank_without_steps_ends_it_at_once() -> None:
+def test_a_rank_without_steps_ends_it_at_once() -> None:
     ours, stepless = (ModelRank(rank, 0, True).report(2) for rank in range(2))
-    replies: Any = rounds()({"n1": ours, "n2": BUSY_REPORT}, 0)
-    assert replies["n1"]["why"] == ["the agent of n2 is too old"]
-    assert replies["n2"] == {"step": "target", "values": [{}]}
     del stepless["seeking"]["ranks"][0]["steps"]
-    replies = rounds()({"n1": ours, "n2": stepless}, 0)
+    replies: Any = rounds()({"n1": ours, "n2": stepless}, 0)
     assert replies["n1"]["why"][0].startswith("n2 pid 11 has made no step")
 
 

@@ -87,13 +87,6 @@ def test_a_donor_without_the_file_is_left_out(tmp_path):
     assert fetched(tmp_path, donors)[0] == content
 
 
-def test_donors_of_the_first_revision_send_a_whole_file(tmp_path, monkeypatch):
-    monkeypatch.setattr(transfer, "_REVISION", 0)
-    contents = [tensors_file(entries_of(mark)) for mark in (b"x", b"yy")]
-    donors = [donor(tmp_path, name, content) for name, content in zip("xy", contents, strict=True)]
-    assert fetched(tmp_path, donors)[0] == contents[0]
-
-
 def test_a_slot_that_changes_while_it_is_sent_does_not_arrive(tmp_path, monkeypatch):
     stamps = iter([VersionStamp(0, 7, 1), None])
     monkeypatch.setattr(transfer, "read_stamp", lambda _: next(stamps))

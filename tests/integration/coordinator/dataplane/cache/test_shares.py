@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -16,9 +17,9 @@ from cw_snapshot.coordinator.cluster.caches import inventory as cache_inventory
 from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
 from cw_snapshot.coordinator.dataplane.cache.shares import commit_keepers
 from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.format.index import ChunkIndex
-from tests.support.coordinator.simulated import SimulatedNodes
+from tests.support.coordinator.simulated import JOB, SimulatedNodes
 
 
 @pytest.fixture
@@ -39,15 +40,13 @@ def without(nodes: SimulatedNodes, *dead: str) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("older", [set(), {"n0003"}])
-def test_any_one_node_may_die_with_the_store(nodes: SimulatedNodes, older: set[str]) -> None:
-    nodes.older = older
+def test_any_one_node_may_die_with_the_store(nodes: SimulatedNodes) -> None:
     nodes.take(durable=True)
     shutil.rmtree(nodes.cache("n0001").folder)  # it reuses packs that it must fetch again
     pending = nodes.take()
     assert [commit.snapshot for commit in listed(nodes)] == [pending.snapshot]
     pins = [nodes.cache(node).entries()[0].read_pin() for node in nodes.nodes]
-    assert {pin["schema"] for pin in pins} == {f"cw-snapshot/cache-pin/{1 if older else 2}"}
+    assert {pin["schema"] for pin in pins} == {"cw-snapshot/cache-pin/2"}
     shutil.rmtree(nodes.store)
     for tree, dead in enumerate(nodes.nodes):
         with nodes.sources(without(nodes, dead)) as found:
@@ -56,11 +55,61 @@ def test_any_one_node_may_die_with_the_store(nodes: SimulatedNodes, older: set[s
             assert "cache" in nodes.restore(found, (tree + 1) % 10, nodes.nodes[(tree + 1) % 10])
 
 
+def cache_by_index(nodes: SimulatedNodes) -> Commit:
+    """Leave a snapshot that is not durable in the caches, in the form of releases before shares: each pack,
+    index and manifest is on two nodes, and each node's pin names all of them and has the commit.
+    """
+    with nodes.taking() as (replication, pending, _):
+        small = replication.pin_for(pending, has_commit=True).small
+    store = nodes.repository.backend
+    sizes = {
+        stored.name: stored.size for kind in ("packs/", "index/", "manifests/") for stored in store.list(kind)
+    }
+    pin = {
+        "job": JOB,
+        "snapshot": pending.snapshot,
+        "repository": str(nodes.store),
+        "objects": sizes,
+        "small": small,
+    }
+    checksum = layout.content_digest(json.dumps(pin, sort_keys=True).encode())
+    for number, node in enumerate(nodes.nodes):
+        shutil.rmtree(nodes.cache(node).folder)
+        entry = nodes.cache(node).entry(JOB, "by-index")
+        with entry.in_use():
+            for position, name in enumerate(sizes):
+                if (number - position) % len(nodes.nodes) < 2:
+                    entry.put(name, store.get_range(name))
+            entry.pin({"schema": "cw-snapshot/cache-pin/1", "pin": pin, "checksum": checksum})
+    return pending
+
+
+def test_a_snapshot_that_is_pinned_by_index_is_listed_and_restored(nodes: SimulatedNodes) -> None:
+    pending = cache_by_index(nodes)
+    assert listed(nodes) == [pending]
+    shutil.rmtree(nodes.store)
+    with nodes.sources(without(nodes, "n0003")) as found:
+        assert [one.commit for one in found.snapshots] == [pending]
+        assert all(nodes.restore(found, tree, "spare") == {"peers"} for tree in range(10))
+    for node in ("n0003", "n0004"):
+        for pack in nodes.cache(node).folder.glob("*/*/packs_*"):
+            pack.unlink()
+    assert not listed(nodes)
+
+
+def test_the_next_take_replaces_a_snapshot_that_is_pinned_by_index(nodes: SimulatedNodes) -> None:
+    earlier = cache_by_index(nodes)
+    newer = nodes.take()
+    assert newer.before == (earlier.snapshot,)
+    assert listed(nodes) == [newer]
+    assert all(len(nodes.cache(node).entries()) == 1 for node in nodes.nodes)
+
+
 @pytest.mark.parametrize(("size", "source"), [(1000, "store"), (16_000, "peers")], ids=["own", "copy"])
 def test_a_full_cache_costs_only_its_own_copies(nodes: SimulatedNodes, size: int, source: str) -> None:
     nodes.cache_sizes["n0003"] = size
     with nodes.taking() as (replication, pending, results):
-        assert not replication.replicate(pending, ChunkIndex(()), results)
+        assert not replication.replicate(pending, results)
     assert "The cache is full" in replication.why_not and "n[0000-0002,0004-0009]" in replication.why_not
     assert nodes.repository.add_commit(pending)
     replication.committed()
@@ -74,7 +123,7 @@ def test_an_older_snapshot_stays_cached_beside_a_part_of_a_newer_one(nodes: Simu
     older = nodes.take()
     nodes.cache_sizes["n0003"] = 1000
     with nodes.taking() as (replication, pending, results):
-        assert not replication.replicate(pending, ChunkIndex(()), results)
+        assert not replication.replicate(pending, results)
     assert nodes.repository.add_commit(pending)
     replication.committed()
     shutil.rmtree(nodes.store)

@@ -7,7 +7,6 @@ import os
 import socket
 import threading
 import time
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -27,7 +26,7 @@ from cw_snapshot.coordinator.dataplane.cache.node_cache import (
     NodeCache,
 )
 from cw_snapshot.coordinator.dataplane.cache.peers import CachePeer, CacheServer
-from cw_snapshot.coordinator.dataplane.cache.pins import CachePin, choose_replica_nodes
+from cw_snapshot.coordinator.dataplane.cache.pins import CachePin
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.dataplane.cache.write_backend import CacheDamagedError, WriteBehindBackend
 from cw_snapshot.coordinator.host import caller_context
@@ -199,13 +198,6 @@ def test_a_pin_is_read_right_or_not_at_all(at: int, instead: str) -> None:
     assert CachePin.from_json(json.loads(GOLDEN)) == PIN
     with suppress(json.JSONDecodeError):
         assert CachePin.from_json(json.loads(GOLDEN[:at] + instead + GOLDEN[at + 1 :])) in (None, PIN)
-
-
-def test_copies_stay_where_they_are_and_else_go_where_they_are_needed() -> None:
-    nodes = ["a", "b", "c", "d"]
-    assert choose_replica_nodes(nodes, ["b", "d"], {"a": 9}) == ["b", "d"]
-    assert choose_replica_nodes(nodes, ["b"], {"a": 9}) == ["b", "a"]
-    assert Counter(choose_replica_nodes(nodes, [node], {node: 1})[1] for node in nodes) == Counter(nodes)
 
 
 def test_drafts_are_ordered_by_takes_while_the_clock_runs_backwards() -> None:

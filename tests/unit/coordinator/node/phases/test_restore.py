@@ -23,6 +23,8 @@ def test_a_missing_chunk_fails_the_plan(
     reader = Mock(streams={})
     tree = Mock()
     tree.plan.return_value = [], []
+    tree.later_files.return_value = Mock(entries=[], unfinished=[], put_back=list)
+    tree.notes = []
     monkeypatch.setattr(restore, "open_tree", lambda *_: reader)
     monkeypatch.setattr(restore.RestoreParticipant, "_tree_restore", lambda *_: tree)
     for name in ("recover_dead_operations", "RestoreStreams", "start_checks", "uids_of"):
@@ -35,7 +37,7 @@ def test_a_missing_chunk_fails_the_plan(
             "snapshot",
             Mock(),
             incarnation,
-            {},
+            {"lost": {"since": 0, "until": 0}, "checkpoints": "ignore"},
             FilePolicy.REWIND,
             None,
             False,
@@ -50,4 +52,4 @@ def test_a_missing_chunk_fails_the_plan(
     reader.check.side_effect = IntegrityError(name="the tree", what="a chunk is missing")
     with pytest.raises(IntegrityError):
         plan(2)
-    assert {name for name, *_ in tree.method_calls} == {"plan"}
+    assert {name for name, *_ in tree.method_calls} == {"later_files", "plan"}

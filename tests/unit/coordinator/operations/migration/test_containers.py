@@ -1,4 +1,4 @@
-"""What keeps the migration of a container apart from rollbacks, older commands and other jobs."""
+"""What keeps the migration of a container apart from rollbacks and other jobs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from cw_snapshot.coordinator.node.phases.participant import OperationContext
 from cw_snapshot.coordinator.operations.migration.plan import MigrationRequest
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
-from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire, to_wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
@@ -49,11 +48,13 @@ def test_a_tree_has_left_at_the_commit_though_its_standby_never_asks(node: Setti
     assert not describe("n2", node, {"job": "a"})["trees"]
 
 
-def test_a_source_refuses_an_older_command_with_the_code_that_stops_no_job(node: Settings) -> None:
+def test_a_source_refuses_a_command_that_knows_no_container_with_the_code_that_stops_no_job(
+    node: Settings,
+) -> None:
     request = NodeMigrationRequest("a", 1, MigrationRole.SOURCE, DecidingNode("n3", "", ""), containers=True)
     begin = to_wire(request, node, gpu=False)
     assert from_wire(begin).containers
-    begin.protocol = service.MIGRATION_PROTOCOL
+    begin.move.containers = False
     with pytest.raises(CwError) as refused:
         SourceParticipant(
             from_wire(begin), OperationContext(node, tree_store(node.state_dir, 1), Mock(), Mock(), Mock())

@@ -6,9 +6,9 @@ from contextlib import nullcontext
 from datetime import timedelta
 from types import SimpleNamespace
 
-from cw_snapshot.coordinator.node.topics import UnknownTopicError
 from cw_snapshot.coordinator.operations.migration.flow_check import FlowEnd, check_container_flows
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.errors import InternalError
 
 PAIR = (FlowEnd("n3", 1, "7-7", "10.0.0.3"), FlowEnd("n1", 0, "", "10.0.0.1"))
 
@@ -29,12 +29,12 @@ def test_each_direction_is_tried():
     assert check(resets) == (ways, [])
 
 
-def test_an_older_agent_leaves_it_unchecked():
-    def older(topic, *_):
-        raise UnknownTopicError(topic=topic)
+def test_an_agent_that_fails_leaves_it_unchecked():
+    def fails(*_):
+        raise InternalError(what="no descriptor is left")
 
-    found, [note] = check(older)
-    assert not found and note.startswith("not checked") and "too old" in note
+    found, [note] = check(fails)
+    assert not found and note.startswith("not checked") and "no descriptor is left" in note
 
 
 def test_a_reset_from_a_receiver_that_has_given_up_proves_nothing(monkeypatch):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
-from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addresses, without_job_addresses
+from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addresses
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire, to_wire
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
@@ -18,7 +18,7 @@ def test_the_tables_are_put_back() -> None:
     request = NodeRestoreRequest(
         "job", 3, "s", ManifestRef("ab", 1), 1, record, FilePolicy.REFUSE, None, False, False, tables
     )
-    begin = to_wire(without_job_addresses(request), Settings(), gpu=False)
+    begin = to_wire(request, Settings(), gpu=False)
     assert begin.ByteSize() < 200
     begin.restore.job_addresses = encode_job_addresses(request)
-    assert from_wire(begin) == from_wire(to_wire(request, Settings(), gpu=False)) == request
+    assert from_wire(begin) == request

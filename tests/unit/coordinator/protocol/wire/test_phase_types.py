@@ -31,7 +31,7 @@ def test_every_type_can_be_checked():
 
 def test_a_wrong_result_names_its_sender_phase_and_field():
     begin = wire.Begin(restore=wire.BeginRestore())
-    check_result(begin, Phase.GO, {"pid": 7}, "n2")
+    check_result(begin, Phase.GO, {"pid": 7, "log_begin": 0}, "n2")
     with pytest.raises(BadMessageError, match=r"phase go from n2.*missing required field `pid`"):
         check_result(begin, Phase.GO, {"log_begin": 0}, "n2")
 

@@ -20,9 +20,6 @@ from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2
 from cw_snapshot.errors import ExitCode, InternalError
-from cw_snapshot.legacy.coordinator_claims import BrokerGoneError, WireBroker, answer_claim
-from cw_snapshot.storage.format.chunk_ids import ID_BYTES
-from cw_snapshot.storage.interfaces import Claim
 
 
 @pytest.mark.parametrize("module", [wire, relay_pb2, etcd_subset_pb2, kubelet_subset_pb2])
@@ -78,42 +75,3 @@ def test_an_error_over_the_wire() -> None:
     assert remote_errors.from_text(remote_errors.to_text(OSError(28, "full", "/x")), "n1").evidence == ["/x"]
     assert isinstance(remote_errors.from_text("nonsense", "n1"), InternalError)
     assert isinstance(remote_errors.from_text("{}", "n1"), InternalError)
-
-
-class Broker:
-    """Knows chunk 0, has chunk 1 promised to somebody else."""
-
-    def claim(self, ids: list[bytes]) -> list[Claim]:
-        answers = {0: Claim.KNOWN, 1: Claim.PEER}
-        return [answers.get(chunk[0], Claim.YOURS) for chunk in ids]
-
-
-def test_claims() -> None:
-    def send(message: wire.FromNode) -> None:
-        node.deliver(answer_claim(Broker(), message.claim))
-
-    node = WireBroker(send)
-    ids = [bytes([n]) * ID_BYTES for n in range(4)]
-    assert list(node.claim(ids)) == [Claim.KNOWN, Claim.PEER, Claim.YOURS, Claim.YOURS]
-    assert list(node.claim([])) == []
-
-
-def test_who_waits_for_a_claim_is_told_that_nobody_will_answer() -> None:
-    asked = threading.Event()
-    node = WireBroker(lambda message: asked.set())
-    errors = []
-
-    def claim() -> None:
-        try:
-            node.claim([bytes(ID_BYTES)])
-        except BrokerGoneError as error:
-            errors.append(error)
-
-    waiting = threading.Thread(target=claim)
-    waiting.start()
-    asked.wait(5)
-    node.disconnect()
-    waiting.join(5)
-    assert len(errors) == 1
-    with pytest.raises(BrokerGoneError):
-        node.claim([bytes(ID_BYTES)])

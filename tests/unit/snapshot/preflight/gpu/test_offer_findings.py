@@ -44,7 +44,7 @@ def test_a_restore_does_not_miss_the_offered_variables():
     def codes(environment):
         assignments = [f"{name}={value}" for name, value in environment.items()]
         metadata = {"processes": [{"environment": [*assignments, "LD_PRELOAD=/opt/libcwnccl.so"]}]}
-        request = SimpleNamespace(into=None, record={}, job="job")
+        request = SimpleNamespace(into=None, record={"start": {"findings": [], "strict": False}}, job="job")
         found = start_checks.of_restore(request, metadata, SimpleNamespace(strict_start=False))
         return {finding["code"] for finding in found if finding["code"].startswith("nccl")}
 
