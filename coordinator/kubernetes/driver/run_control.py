@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.kubernetes.driver import decisions
 from cw_snapshot.coordinator.kubernetes.driver.attempts import STATUS_SECONDS, PodAttempt, PodOfJob
 from cw_snapshot.coordinator.kubernetes.driver.decisions import PodStart
 from cw_snapshot.coordinator.kubernetes.driver.earlier_work import SavedWorkLookup
-from cw_snapshot.coordinator.kubernetes.driver.same_step import asks_for_same_step
+from cw_snapshot.coordinator.kubernetes.driver.same_step import with_annotations
 from cw_snapshot.coordinator.kubernetes.driver.volumes import volume_kinds
 from cw_snapshot.coordinator.kubernetes.runner.selection import record_by_policy
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
@@ -50,6 +50,7 @@ from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal
 from cw_snapshot.snapshot.files.container.volumes.rules import VolumeKind
 
 _log = logging.getLogger(__name__)
+_ZONE_LABEL = "topology.kubernetes.io/zone"
 _SYSTEM_INITS = ("init", "systemd")
 """The programs, such as s6-overlay's, that refuse to run unless they are pid 1."""
 
@@ -185,9 +186,16 @@ class PodRunControl:
         return not (no_retry and no_retry.is_happening)
 
     def _node_labels(self, pod_object: Any) -> dict[str, str]:
-        with dropping(KubernetesApiError):  # the chart of release c2abaf65 does not allow this
-            return self.api.get(f"/api/v1/nodes/{pod_object['spec']['nodeName']}", labels_of) or {}
+        with dropping(KubernetesApiError):  # a save must not wait for them
+            return self._labels_of_node(pod_object["spec"]["nodeName"])
         return {}
+
+    def zone_of(self, node: str) -> str:
+        """Return a node's zone, as the agents' cluster file has it; empty if it has none."""
+        return self._labels_of_node(node).get(_ZONE_LABEL, "")
+
+    def _labels_of_node(self, node: str) -> dict[str, str]:
+        return self.api.get(f"/api/v1/nodes/{node}", labels_of) or {}
 
     def returns(self, pod: AskingPod) -> bool:
         """Return whether a pod whose job has just exited is to hide that, because its run will be resumed."""
@@ -313,7 +321,7 @@ class PodRunControl:
         except PolicyFileError:
             return PodRunRecord(run, UnprotectedReason("not-selected", "the policy file is not valid"))
         record = record_by_policy(run, pod_object, policies)
-        record = replace(record, same_step=asks_for_same_step(run, pod_object, self._read(run.owner_path)))
+        record = with_annotations(record, pod_object, self._read(run.owner_path))
         return replace(record, gpu_variables=self.gpu_variables(run.size)) if run.gpus else record
 
     def _decide(self, pod: AskingPod, record: PodRunRecord, rank: int, began: float) -> PodStartOrder:

@@ -1,28 +1,41 @@
-"""Decides whether a run starts with the same-step hook (docs/guides/same-step.md). Pure."""
+"""Decides whether a run starts with the same-step hook and a mirror (docs/guides/same-step.md). Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
-from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun
+from cw_snapshot.coordinator.protocol.messages.mirror import parse_budget
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 
 SAME_STEP_ANNOTATION = "cw-snapshot/same-step"
+MIRROR_ANNOTATION = "cw-snapshot/mirror"
+_LONGEST_SHOWN = 200
 
 
-def asks_for_same_step(run: PodRun, pod: Any, owner: Any) -> bool:
-    """Return whether a pod, or any pod template of its run's owner, has the annotation.
+def with_annotations(record: PodRunRecord, pod: Any, owner: Any) -> PodRunRecord:
+    """Return a run's first record with what a pod, or any pod template of the run's owner, asks for.
 
     The run's first pod decides for all. Without the owner's other templates, the result would depend on
     whether that is a Master or a Worker.
     """
-    if run.size < 2:  # no rank would survive
-        return False
+    if record.reason or record.run.size < 2:  # it is not protected, or no rank would survive
+        return record
+    try:
+        mirror = max(map(parse_budget, _values_of(MIRROR_ANNOTATION, pod, owner)), default=0)
+    except ValueError as error:
+        return PodRunRecord(record.run, UnprotectedReason("invalid-mirror", str(error)[:_LONGEST_SHOWN]))
+    asks_for_hook = any(text.lower() == "true" for text in _values_of(SAME_STEP_ANNOTATION, pod, owner))
+    return replace(record, same_step=asks_for_hook or mirror > 0, mirror=mirror)
+
+
+def _values_of(annotation: str, pod: Any, owner: Any) -> Iterator[str]:
     for template in (pod, *_pod_templates(owner)):
         annotations = (template.get("metadata") or {}).get("annotations") or {}
-        if str(annotations.get(SAME_STEP_ANNOTATION)).lower() == "true":
-            return True
-    return False
+        if annotation in annotations:
+            yield str(annotations[annotation])
 
 
 def _pod_templates(part: Any) -> Iterator[Any]:

@@ -38,6 +38,7 @@ from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, 
 from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
 from cw_snapshot.coordinator.node.same_step.injection import has_published_hook, publish_hook
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
@@ -229,8 +230,9 @@ class PodDriver:
             record.job,
             rank,
             record.run.gpus and not _has_only_amd_gpus(pid),
-            labels=with_same_step({}, on=record.same_step),
+            labels=with_mirror(with_same_step({}, on=record.same_step), record.mirror),
             has_jax_peers=has_jax_peers,
+            zone=self.control.zone_of(self.node) if record.mirror else "",
             is_unchanged=True,
             prepared=record.gpu_variables,
         )
@@ -263,7 +265,7 @@ def _unprotected_start(pod: AskingPod) -> PodStart:
 
 
 def _options(record: PodRunRecord, rank: int) -> list[str]:
-    """Return what a manifest would have given cw-standby. The driver ends the wait, and not the agent."""
+    """Return what cw-standby passes on to the agent. The driver ends the wait, and not the agent."""
     run = record.run
     options = [
         f"--run={run.name}",
@@ -277,6 +279,8 @@ def _options(record: PodRunRecord, rank: int) -> list[str]:
         options.append("--stay")
     if record.same_step:
         options.append("--same-step")
+    if record.mirror:
+        options.append(f"--mirror={record.mirror}")
     if run.gpus:
         options.append("--gpu")
     # Our restore may have caused the failure for which a pod has stayed, so its owner is not to count that.

@@ -210,6 +210,10 @@ KUBERNETES_TEXTS = _COMMON_TEXTS | {
         "it and a sidecar can both write to the same emptyDir",
         "mount that volume with `readOnly: true` in one of them",
     ),
+    "invalid-mirror": (
+        "its annotation cw-snapshot/mirror is not valid",
+        "set it to `auto`, or to the memory for each node, such as `60G`; then submit the job again",
+    ),
     "init-system": (
         "its command must be pid 1",
         "set the container's `command` to the training program itself",

@@ -235,6 +235,8 @@ class PodRunRecord:
     """By the name of each of its Jobs that has no retries, but a failure policy that admission has added."""
     same_step: bool = False
     """Whether all ranks start with the same-step hook. A rank with it waits for all others at each step."""
+    mirror: int = 0
+    """The bytes that the run's mirror may use on each node; 0 if it has none."""
     has_completed: bool = False
     """Whether its owner has succeeded."""
     version: Literal[1] = 1

@@ -8,6 +8,7 @@ The standby repeats the request until it gets `done`, so every step may be repea
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 
 from cw_snapshot.coordinator.host import runtime
@@ -15,6 +16,7 @@ from cw_snapshot.coordinator.host.redaction import without_secrets
 from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import job_lock
@@ -26,6 +28,8 @@ from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.unchanged.run_notes import change_generation, noting_obstacle
 from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
+
+_log = logging.getLogger(__name__)
 
 
 def handle_adopt(caller: StandbyClient) -> None:
@@ -49,7 +53,7 @@ def _record_tree(caller: StandbyClient) -> JobRecord:
     host_pid(peer.pid, request.number)  # raises unless that process is the standby's own child
     if request.stay:
         caller.standbys.mark_staying(caller.key, request.trees)
-    labels = with_same_step(target.labels, on=request.same_step)
+    labels = with_mirror(with_same_step(target.labels, on=request.same_step), request.mirror)
     audit_action = audit.action(caller.settings, "run", job=job, owner=target.owner)
     with audit_action, job_lock(caller.store.lock_path(job), job):
         unused_incarnation, folder = caller.store.next_incarnation(job)
@@ -111,4 +115,15 @@ def _record_job(caller: StandbyClient, tree: JobRecord, nodes: list[str]) -> Non
         )
         with caller.records.cluster.lock(caller.job):
             caller.records.cluster.save(record)
+        if caller.request.mirror:
+            _set_up_mirror(caller, record)
     change_generation(caller, lambda stored: replace(stored, state="adopted", census=None, obstacle=""))
+
+
+def _set_up_mirror(caller: StandbyClient, job: ClusterJob) -> None:
+    """Set up the mirror of a job that already runs. After a failure, its next take tries again."""
+    from cw_snapshot.coordinator.cluster import mirrors  # gRPC is slow to import
+    from cw_snapshot.coordinator.standby.peers import cluster_of
+
+    for note in mirrors.try_to_set_up(job, cluster_of(caller)):
+        _log.warning("job %s: %s", job.id, note)

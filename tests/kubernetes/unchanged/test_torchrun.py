@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.support.kubernetes import images
-from tests.support.kubernetes.cluster import until
+from tests.support.kubernetes.cluster import NODES, until
 from tests.support.kubernetes.deployment import host_folders, losses, name_of, on_node
 from tests.support.kubernetes.disruptions import dead, drain, finish, stepping
 from tests.support.kubernetes.pods import APART, node_of
@@ -32,12 +34,12 @@ model() {{
 model download
 {sys.executable} -m torch.distributed.run --nnodes=2 --nproc-per-node=1 --node-rank=$JOB_COMPLETION_INDEX \\
     --master-addr=llama-workers-0-0.llama --master-port=29500 \\
-    {images.CHECKOUT}/examples/train_ddp.py --out /data --steps 1500 --slow-while /data/slow
+    {images.CHECKOUT}/examples/train_ddp.py --out /data --steps 1500 --slow-while /data/slow $OPTIONS
 model check
 """
 
 
-def submit(team, labels=(), annotations=()):
+def submit(team, labels=(), annotations=(), options=""):
     team.allow_any_pod()
     template = team.template(2, _SCRIPT)
     template["metadata"]["labels"] |= labels
@@ -54,6 +56,7 @@ def submit(team, labels=(), annotations=()):
     }
     spec["volumes"] += [*volumes, {"name": "cache", "emptyDir": {}}]
     container["volumeMounts"] += [*mounts, {"name": "cache", "mountPath": "/cache"}]
+    container["env"].append({"name": "OPTIONS", "value": options})
     container["securityContext"] = {"privileged": True}
     job = {"completions": 2, "parallelism": 2, "backoffLimit": 0, "template": template}
     team.submit("jobset", template, replicatedJobs=[{"name": "workers", "template": {"spec": job}}])
@@ -113,3 +116,38 @@ def test_with_the_annotation_a_nodes_death_costs_no_step(site, labelled, undistu
     for name, lines in undisturbed.items():
         assert losses(team.data)[name][-1] == lines[-1]
         assert set(losses(team.data)[name]) == set(lines)
+
+
+def test_with_the_mirrors_annotation_a_sharded_job_loses_no_step(site, labelled) -> None:
+    team = labelled()
+    zones = dict(zip(NODES, "abc", strict=True))
+    for node, zone in zones.items():
+        site.cluster.kubectl("label", "node", node, f"topology.kubernetes.io/zone={zone}")
+    try:
+        with site.ignoring_disruptions():
+            submit(team, annotations={"cw-snapshot/mirror": "auto"}, options="--fsdp")
+            survivor, lost = stepping(team, 2)
+    finally:
+        site.cluster.kubectl("label", "node", *NODES, "topology.kubernetes.io/zone-")
+    environment = Path(f"/proc/{max(site.cluster.pids(lost, 'train'))}/environ").read_text().split("\0")
+    assert f"CWSNAP_ZONE={zones[node_of(lost)]}" in environment
+    team.wait_for_adoption()
+    job = f"{team.name}.{team.records()[0]['run']['name']}"
+
+    def listed():
+        jobs = json.loads(on_node(team.cluster, node_of(survivor), "ps", "--json"))["cluster_jobs"]
+        (entry,) = (entry for entry in jobs if entry["id"] == job)
+        print(entry["same_step"], entry["mirror"])
+        return entry
+
+    until("the mirror works without any take", lambda: not listed()["mirror"]["problem"], 120)
+    on_node(team.cluster, node_of(survivor), "take", job)
+    stepping(team, 2)
+    until("a death would cost no step", lambda: listed()["same_step"] == "ready", 120)
+    with dead(team, node_of(lost)) as prove:
+        prove()
+        until("it skips", lambda: "skips to step" in team.kubectl("logs", name_of(survivor)))
+        stepping(team, 2, [lost])
+        assert "not the same step" not in team.kubectl("logs", name_of(survivor))
+        until("the new pod has a holder", lambda: listed()["same_step"] == "ready", 120)
+    assert not team.events("StartedAnew")

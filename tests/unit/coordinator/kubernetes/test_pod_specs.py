@@ -5,14 +5,20 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cw_snapshot.coordinator.kubernetes.driver.same_step import SAME_STEP_ANNOTATION, asks_for_same_step
+from cw_snapshot.coordinator.kubernetes.driver.same_step import (
+    MIRROR_ANNOTATION,
+    SAME_STEP_ANNOTATION,
+    with_annotations,
+)
 from cw_snapshot.coordinator.kubernetes.driver.volumes import volume_kinds
+from cw_snapshot.coordinator.policy.fleet.reasons import pod_event_text
+from cw_snapshot.coordinator.protocol.messages.mirror import AUTO_BUDGET
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun, PodRunRecord
 from tests.support.kubernetes.two_pod_run import run  # noqa: F401
 
 
-def template(text: str = "") -> dict:
-    annotations = {SAME_STEP_ANNOTATION: text} if text else None
+def template(text: str = "", annotation: str = SAME_STEP_ANNOTATION) -> dict:
+    annotations = {annotation: text} if text else None
     return {"metadata": {"annotations": annotations}, "spec": {"containers": []}}
 
 
@@ -37,7 +43,26 @@ def pytorch_job(master: str, worker: str) -> dict:
     ],
 )
 def test_any_template_asks_for_all_ranks(size, pod, owner, expected):
-    assert asks_for_same_step(PodRun("team", "run", "Job/run", size=size), pod, owner) == expected
+    record = with_annotations(PodRunRecord(PodRun("team", "run", "Job/run", size=size)), pod, owner)
+    assert (record.same_step, record.mirror) == (expected, 0)
+
+
+@pytest.mark.parametrize(
+    ("size", "texts", "budget"), [(2, ["auto"], AUTO_BUDGET), (2, ["1G", "60G"], 60 << 30), (1, ["auto"], 0)]
+)
+def test_the_largest_mirror_counts_and_brings_the_hook(size, texts, budget):
+    pod, *others = (template(text, MIRROR_ANNOTATION) for text in texts)
+    record = with_annotations(PodRunRecord(PodRun("team", "run", "Job/run", size=size)), pod, others)
+    assert (record.same_step, record.mirror) == (budget > 0, budget)
+
+
+@pytest.mark.parametrize(("text", "told"), [("true", "'true' is not a size"), ("60", "with a unit")])
+def test_a_run_with_an_invalid_mirror_starts_unprotected_with_the_reason(run, text, told):  # noqa: F811
+    run.job["spec"]["template"]["metadata"] = template(text, MIRROR_ANNOTATION)["metadata"]
+    run.create("a", 0)
+    assert run.ask("a") == "plain"
+    assert run.record.reason.code == "invalid-mirror"
+    assert told in pod_event_text(run.record.reason) and "`auto`" in pod_event_text(run.record.reason)
 
 
 @pytest.mark.parametrize("is_wrapped", [True, False])
