@@ -50,7 +50,7 @@ class KubernetesApiError(CwError):
     """The Kubernetes API server at {host} did not provide {path}: {why}
 
     Fix: check that this pod can reach the API server, and that the pod's service account has the roles in
-    deploy/kubernetes/base/rbac.yaml.
+    deploy/kubernetes/templates/rbac.yaml.
     """
 
     code = "kubernetes-api"

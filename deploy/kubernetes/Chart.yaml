@@ -1,4 +1,4 @@
-# This folder is also a Helm chart, which reads the same files as kustomize: docs/guides/kubernetes-cluster.md.
+# docs/guides/kubernetes-cluster.md has the commands.
 apiVersion: v2
 name: cw-snapshot
 description: The agents that snapshot, restore and migrate training jobs

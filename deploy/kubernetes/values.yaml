@@ -6,7 +6,7 @@ image: localhost/cw-snapshot
 # CW_SNAPSHOT_* of docs/reference/settings.md, such as CW_SNAPSHOT_REPOSITORY. A change replaces the agents' pods.
 # The chart refuses a CW_SNAPSHOT_* name that is not in settings.txt. Other variables, such as AWS_REGION, are passed on.
 settings: {}
-# The text of the policy file (--set-file policy=FILE). Default: base/policy.yaml, or with `gpu`, gpu/policy.yaml.
+# The text of the policy file (--set-file policy=FILE). Default: policies/default.yaml, or with `gpu`, policies/gpu.yaml.
 policy: ""
 # The labels of the training nodes.
 nodeSelector: {}
@@ -35,17 +35,19 @@ podMonitor: false
 # The labels by which your Prometheus selects PodMonitors, such as {release: kube-prometheus-stack}.
 podMonitorLabels: {}
 
-# The kustomize components of these names.
 # The driver's libraries, all GPUs, and `gpu: true` in the default policy.
 # It can't be combined with leastPrivilege. `nvidia-smi -L` in an agent's pod must list all GPUs of the node.
 gpu: false
 # The rights to migrate pods and to write Events.
 healing: false
+# Replaces `privileged` with the capabilities that the agent uses: docs/reference/kubernetes.md.
 leastPrivilege: false
+# For nodes whose runtime gives pods an SELinux context. Other nodes lack the folders that it mounts.
 selinux: false
+# The node's folder for cw-standby and its socket. It must be writable and not noexec. Change it only while no job runs.
 hostFolder: /opt/cws
 
-# The rest is passed on in Kubernetes' own syntax. An empty value keeps what base/agent.yaml has.
+# The rest is passed on in Kubernetes' own syntax. An empty value keeps what templates/agent.yaml has.
 
 # Default: none, or with `gpu`, nvidia. "" is none with `gpu` too, as on GKE.
 runtimeClassName: null
@@ -63,7 +65,7 @@ tolerations: []
 affinity: {}
 # Replaces system-node-critical, with which the agent outlasts the jobs when a node shuts down.
 priorityClassName: ""
-# Of the DaemonSet. By default, Kubernetes replaces one agent at a time.
+# Of the agents' DaemonSet. Replaces "all at once". Agents of different versions refuse each other.
 updateStrategy: {}
 
 # For the containers `agent` and `policy`, which take and restore.

@@ -21,9 +21,9 @@ import yaml
 
 from tests.support.engine import COMMAND
 from tests.support.kubernetes import images
+from tests.support.kubernetes.chart import DEPLOY
 from tests.support.kubernetes.cluster import API_ADDRESS, NODES, Kubernetes, running, until
 from tests.support.kubernetes.deployment import (
-    DEPLOY,
     Tenant,
     add_checkout,
     install_nvml,

@@ -17,9 +17,9 @@ import yaml
 
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import CONTROLLER, INDEX
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, OUT_OF_SERVICE
+from tests.support.kubernetes.chart import DEPLOY, healing_rights
 from tests.support.kubernetes.cluster import NODES, Kubernetes, until
 from tests.support.kubernetes.deployment import (
-    DEPLOY,
     Tenant,
     deploy,
     in_agent,
@@ -32,15 +32,14 @@ from tests.support.kubernetes.deployment import (
 from tests.support.kubernetes.pods import APART, NewTenant, node_of, undisturbed
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
-RIGHTS = DEPLOY / "healing/rbac.yaml"
 
 
 @pytest.fixture(scope="module", autouse=True)
 def healing(cluster: Kubernetes) -> Iterator[None]:
-    deploy(cluster, "healing")
+    deploy(cluster, healing=True)
     cluster.offer_gpus()
     yield
-    cluster.kubectl("delete", "-f", RIGHTS)
+    cluster.kubectl("delete", "-f", "-", given=healing_rights())
 
 
 class Training:
@@ -134,11 +133,11 @@ def test_what_cannot_move_is_refused_untouched(cluster: Kubernetes, tenant: NewT
     before = versions()
     assert f"would replace {name_of(job.first[1])}" in answer(0, "--plan")
     assert "omit --to" in answer(2, "--to", job.free)
-    cluster.kubectl("delete", "-f", RIGHTS)
+    cluster.kubectl("delete", "-f", "-", given=healing_rights())
     try:
-        assert "add `healing` to the `components`" in answer(3)
+        assert "set the chart value `healing`" in answer(3)
     finally:
-        cluster.kubectl("apply", "-f", RIGHTS)
+        cluster.kubectl("apply", "-f", "-", given=healing_rights())
     assert (versions(), cordoned(cluster), job.events("MigrationRefused")) == (before, [], {})
 
     tolerant = json.dumps([{"op": "add", "path": "/spec/tolerations/-", "value": {"operator": "Exists"}}])
@@ -183,7 +182,7 @@ def test_the_runner_deletes_the_old_pod_if_the_command_could_not(
     command = job.migrate(0)
     job.pending()
     cluster.kubectl("cordon", job.nodes[0])
-    cluster.kubectl("apply", "-f", "-", given=RIGHTS.read_text().replace("patch, delete", "patch"))
+    cluster.kubectl("apply", "-f", "-", given=healing_rights().replace("patch, delete", "patch"))
     try:
         cluster.kubectl("uncordon", job.free)
         done = command.result()
@@ -191,7 +190,7 @@ def test_the_runner_deletes_the_old_pod_if_the_command_could_not(
         (old,) = until("the old pod exits with 0", lambda: job.team.pods("Succeeded"))
         assert name_of(old) == name_of(job.first[0])
     finally:
-        cluster.kubectl("apply", "-f", RIGHTS)
+        cluster.kubectl("apply", "-f", "-", given=healing_rights())
     job.assert_untouched(1)
     assert cordoned(cluster) == [job.nodes[0]], "an operator's cordon outlasts the migration"
     job.finish_without_a_failure()

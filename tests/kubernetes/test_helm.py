@@ -1,8 +1,9 @@
-"""The Helm chart, against kustomize and a real API server."""
+"""The Helm chart, by itself and on a real API server."""
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,21 +12,16 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.kubernetes.api_server import api_server
+from tests.support.kubernetes.api_server import ApiServer, api_server
 from tests.support.kubernetes.cluster import PROGRAMS
+from tests.support.kubernetes.deployment import make_authority
+from tests.support.release.history import unpack_commit
 
 pytestmark = pytest.mark.slow
 
 CHART = Path(__file__).parents[2] / "deploy/kubernetes"
-OPTIONS = {
-    "healing": "healing=true",
-    "least-privilege": "leastPrivilege=true",
-    "selinux": "selinux=true",
-    "host-folder": "hostFolder=/home/kubernetes/bin/cws",
-    "gpu": "gpu=true",
-}
-TOGETHER = [[one for one in OPTIONS if one != other] for other in ("gpu", "least-privilege")]
-"""The most components that go together."""
+TOGETHER = "healing=true,leastPrivilege=true,selinux=true,hostFolder=/home/kubernetes/bin/cws"
+"""`gpu` does not go with these."""
 GPU_EXAMPLE = CHART / "examples/gpu-values.yaml"
 GKE_EXAMPLE = CHART / "examples/gke-values.yaml"
 
@@ -50,25 +46,9 @@ def agents_pod(found: dict[tuple[str, str, str], Any]) -> Any:
     return found["DaemonSet", "cw-snapshot", "agent"]["spec"]["template"]
 
 
-def test_every_component_is_a_value() -> None:
-    assert {file.parent.name for file in CHART.glob("*/kustomization.yaml")} == {"base", *OPTIONS}
-
-
-@pytest.mark.parametrize("components", [[], *([one] for one in OPTIONS), *TOGETHER], ids="+".join)
-def test_the_chart_renders_what_kustomize_does(components: list[str], tmp_path: Path) -> None:
-    copy = shutil.copytree(CHART, tmp_path / "copy")
-    settings = {"name": "settings", "namespace": "cw-snapshot", "behavior": "merge"}
-    settings |= {"literals": ["CW_SNAPSHOT_THREADS=8"], "options": {"disableNameSuffixHash": True}}
-    image = {"name": "localhost/cw-snapshot", "newName": "example.org/cw", "newTag": "1"}
-    overlay = {"resources": ["base"], "components": components, "images": [image]}
-    (copy / "kustomization.yaml").write_text(json.dumps(overlay | {"configMapGenerator": [settings]}))
-    values = ["image=example.org/cw:1", "settings.CW_SNAPSHOT_THREADS=8", *map(OPTIONS.get, components)]
-    chosen = [f"--set={value}" for value in values]
-    run("helm", "lint", "--strict", CHART, *chosen)
-    ours = rendered(*chosen, "--set=protect=false")
-    pod = agents_pod(ours)
-    del pod["metadata"]["annotations"]["checksum/settings"]  # kustomize renames the ConfigMap instead
-    assert ours == objects(run("kubectl", "kustomize", copy))
+@pytest.mark.parametrize("values", ["gpu=true", "protect=false", TOGETHER])
+def test_the_chart_passes_helms_lint(values: str) -> None:
+    run("helm", "lint", "--strict", CHART, "--set", values)
 
 
 def test_a_misspelled_value_is_refused() -> None:
@@ -119,6 +99,8 @@ def test_values_that_cannot_work_are_refused(values: str, told: str) -> None:
         ("image=cw:1,settings.repository=/r", "Did you mean CW_SNAPSHOT_REPOSITORY?"),
         ("image=cw:1,settings.CWSNAP_MAX_PAUSE=9s", "Did you mean CW_SNAPSHOT_MAX_PAUSE?"),
         ("image=cw:1,podMonitor=true", "blocks Prometheus"),
+        ("image=cw:1,updateStrategy.type=OnDelete", "all agents at once"),
+        ("image=cw:1,updateStrategy.rollingUpdate.maxUnavailable=100%", None),
         ("image=cw:1,settings.AWS_REGION=r,settings.CW_SNAPSHOT_THREADS=8", None),
     ],
 )
@@ -227,13 +209,25 @@ def test_the_first_charts_values_suffice(tmp_path: Path) -> None:
     assert objects(run("helm", "template", copy)) == rendered("--set=protect=false")
 
 
+def admins_config(server: ApiServer) -> str:
+    """Return the option with which helm and kubectl reach a server."""
+    address = {"server": f"https://127.0.0.1:{server.port}", "certificate-authority": "ca.pem"}
+    config = {
+        "clusters": [{"name": "test", "cluster": address}],
+        "users": [{"name": "admin", "user": {"token": (server.folder / "admin").read_text()}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+        "current-context": "test",
+    }
+    file = server.folder / "kubeconfig"
+    file.touch(0o600)
+    file.write_text(json.dumps(config))
+    return f"--kubeconfig={file}"
+
+
 def test_install_and_upgrade(tmp_path: Path) -> None:
     with api_server(tmp_path) as server:
-        config = tmp_path / "kubeconfig"
-        config.touch(0o600)
         helm = (
-            *("--kubeconfig", config, "--kube-apiserver", f"https://127.0.0.1:{server.port}"),
-            *("--kube-ca-file", tmp_path / "ca.pem", "--kube-token", (tmp_path / "admin").read_text()),
+            admins_config(server),
             *("upgrade", "--install", "cw-snapshot", CHART, "--namespace", "kube-system"),
             "--take-ownership",  # of the namespace and the roles that this server starts with
         )
@@ -242,10 +236,65 @@ def test_install_and_upgrade(tmp_path: Path) -> None:
         run("helm", *helm)
         with pytest.raises(AssertionError, match="NotFound"):
             server.ask("GET", role)
-        run("helm", *helm, "--set=nodeSelector.pool=gpu", *(f"--set={OPTIONS[one]}" for one in TOGETHER[0]))
+        run("helm", *helm, "--set=nodeSelector.pool=gpu", "--set", TOGETHER)
         server.ask("GET", role)
         assert server.ask("GET", agents)["spec"]["template"]["spec"]["nodeSelector"]["pool"] == "gpu"
         for example, runtime_class in ((GPU_EXAMPLE, "nvidia"), (GKE_EXAMPLE, None)):
             run("helm", *helm, "--values", example)
             pod = server.ask("GET", agents)["spec"]["template"]["spec"]
             assert pod.get("runtimeClassName") == runtime_class
+
+
+def test_the_changelogs_commands_adopt_an_installation_of_kustomize(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    unpack_commit("36c95ef4", tmp_path, "deploy/kubernetes")
+    make_authority(tmp_path)
+    Path("store.env").write_text("AWS_ACCESS_KEY_ID=key\n")
+    ours = {"namespace": "cw-snapshot"}
+    settings = {"name": "settings", "behavior": "merge", "literals": ["CW_SNAPSHOT_REPOSITORY=/r"]}
+    overlay = {
+        "resources": ["base"],
+        "components": ["gpu", "healing"],
+        "configMapGenerator": [settings | ours],
+        "secretGenerator": [
+            {"name": "authority", "files": ["tls.crt", "tls.key"], **ours},
+            {"name": "store", "envs": ["store.env"], **ours},
+        ],
+    }
+    Path("kustomization.yaml").write_text(json.dumps(overlay))
+    values = {"image": "cw:2", "gpu": True, "healing": True, "settings": {"CW_SNAPSHOT_REPOSITORY": "/r"}}
+    Path("values.yaml").write_text(json.dumps(values))
+    Path("deploy").symlink_to(CHART.parent)
+    step = (CHART.parents[1] / "CHANGELOG.md").read_text().partition("Kustomize is gone")[2]
+    commands = re.search(r"(?s)```sh\n(.*?) *```", step)[1].splitlines()
+
+    Path("server").mkdir()
+    with api_server(tmp_path / "server") as server:
+        config = admins_config(server)
+
+        def get(*words: str) -> Any:
+            return json.loads(run("kubectl", config, "get", "-n", "cw-snapshot", *words, "-o", "json"))
+
+        def lasting() -> list[Any]:
+            record = get("-n", "cw-snapshot-store", "configmap/record")
+            return [get("secret/repository-key"), record, get("configmap/policy")["data"]]
+
+        run("kubectl", config, "apply", "-k", ".")
+        run("kubectl", config, "create", "secret", "generic", "repository-key", "-n", "cw-snapshot")
+        run("kubectl", config, "create", "configmap", "record", "-n", "cw-snapshot-store")
+        before = lasting()
+        for program, *words in map(str.split, commands):
+            run(program, config, *words)
+        assert lasting() == before
+        pod = get("daemonset/agent")["spec"]["template"]["spec"]
+        (authority,) = (volume["secret"] for volume in pod["volumes"] if volume["name"] == "authority")
+        assert get("secret", authority["secretName"])["data"].keys() == {"tls.crt", "tls.key"}
+        settings, store = pod["containers"][0]["envFrom"]
+        assert get("configmap", settings["configMapRef"]["name"])["data"]["CW_SNAPSHOT_REPOSITORY"] == "/r"
+        assert get("secret", store["secretRef"]["name"])["data"].keys() == {"AWS_ACCESS_KEY_ID"}
+        assert {container["image"] for container in pod["initContainers"] + pod["containers"]} == {"cw:2"}
+
+        # From now on, the usual command suffices.
+        usual = "upgrade cw-snapshot deploy/kubernetes -n kube-system --reuse-values --set=image=cw:3"
+        run("helm", config, *usual.split())
+        assert get("daemonset/agent")["spec"]["template"]["spec"]["containers"][0]["image"] == "cw:3"

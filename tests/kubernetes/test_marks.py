@@ -18,15 +18,15 @@ from cw_snapshot.coordinator.schedulers.kubernetes import pod_release
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import ReleasedPod
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, pod_path, taints_of
 from tests.support.kubernetes.api_server import ApiServer
+from tests.support.kubernetes.chart import healing_rights
 from tests.support.kubernetes.cluster import until
-from tests.support.kubernetes.deployment import DEPLOY
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module", autouse=True)
 def rights(server: ApiServer) -> None:
-    server.apply((DEPLOY / "healing/rbac.yaml").read_text())
+    server.apply(healing_rights())
     limit = server.agent.limit
     until("the role applies", lambda: server.agent.call("GET", "/api/v1/pods", None, limit)[0] == 200)
 

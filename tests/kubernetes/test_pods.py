@@ -1,4 +1,4 @@
-"""The shipped manifests on a real Kubernetes."""
+"""Pods that start cw-standby themselves, on a real Kubernetes."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def test_four_capabilities_suffice_inside_a_pod(cluster: Kubernetes, tenant: New
     container["image"] = images.AGENT
     count = "echo begun; n=0; while [ -e /data/slow ]; do n=$((n+1)); echo $n >>/data/losses.0; sleep 1; done"
     container["args"] = ["resume-or-run", "--repo", repository, "--job-id", team.name, "--on-signal", "TERM"]
-    container["args"] += ["--grace", "110s", "--", "sh", "-c", f"{count}; echo done"]
+    container["args"] += ["--notice-period", "110s", "--", "sh", "-c", f"{count}; echo done"]
     container["securityContext"] = {
         "capabilities": {"add": ["SYS_ADMIN", "SYS_PTRACE", "NET_ADMIN", "SYS_TIME"]},
         "seccompProfile": {"type": "Unconfined"},
@@ -207,19 +207,14 @@ def stored(cluster: Kubernetes, key: str) -> Any:
     return json.loads(cluster.kubectl(*found, "-o", r"jsonpath={.data.document\.json}") or "null")
 
 
-def test_two_pods_outlast_the_upgrade_to_a_store_and_its_outage(
-    cluster: Kubernetes, tenant: NewTenant
-) -> None:
-    deploy(cluster, store=False)
-    team = tenant("upgraded")
+def test_two_pods_are_saved_in_an_outage_of_the_store(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("outage")
     job, name = team.example("jobset.yaml"), f"{team.name}.mixtral"
     job["spec"]["template"]["spec"]["affinity"] = APART
     cluster.apply(job)
     first = team.training(2)
-    assert stored(cluster, f"pods/{name}.json") is None
-    deploy(cluster)
-    adopted = until("it is adopted", lambda: stored(cluster, f"pods/{name}.json"))
-    assert adopted["nodes"] == sorted(map(node_of, first))
+    hosts = until("its nodes are recorded", lambda: stored(cluster, f"pods/{name}.json"))
+    assert hosts["nodes"] == sorted(map(node_of, first))
     assert name in on_node(cluster, node_of(first[1]), "ps"), "rank 1's node knows the job too"
 
     pids = [cluster.pids(pod, "train") for pod in first]
@@ -269,15 +264,15 @@ def test_a_silent_node_keeps_its_job_until_it_is_out_of_service(
     wait_for_agents(cluster)
 
 
-@pytest.mark.parametrize("components", [[], ["least-privilege"]], ids=["privileged", "least"])
+@pytest.mark.parametrize("least_privilege", [False, True], ids=["privileged", "least"])
 def test_two_pods_go_on_at_new_addresses(
-    cluster: Kubernetes, tenant: NewTenant, components: list[str]
+    cluster: Kubernetes, tenant: NewTenant, least_privilege: bool
 ) -> None:
-    deploy(cluster, *components)
+    deploy(cluster, leastPrivilege=least_privilege)
     team = tenant("pair")
     job = team.example("jobset.yaml")
     spec = job["spec"]["template"]["spec"]
-    if components:  # as root, the job needs the most capabilities back
+    if least_privilege:  # as root, the job needs the most capabilities back
         cluster.kubectl("label", "namespace", team.name, "pod-security.kubernetes.io/enforce-")
         del spec["securityContext"], spec["containers"][0]["securityContext"]
     spec["affinity"] = APART

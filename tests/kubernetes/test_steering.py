@@ -19,8 +19,8 @@ from cw_snapshot.coordinator.kubernetes.runner import steering
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun, PodRunRecord, RunGeneration
 from tests.support.kubernetes.api_server import api_server
+from tests.support.kubernetes.chart import DEPLOY
 from tests.support.kubernetes.cluster import PROGRAMS, until
-from tests.support.kubernetes.deployment import DEPLOY
 from tests.support.node_kinds import kind, needs_from
 
 PODS = "/api/v1/namespaces/team/pods"

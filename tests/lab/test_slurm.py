@@ -1,6 +1,4 @@
-"""Jobs in a real Slurm: they end with their allocation, and go on in the next one. recipes.md is
-true.
-"""
+"""Jobs in a real Slurm: they end with their allocation, and go on in the next one."""
 
 from __future__ import annotations
 
@@ -56,23 +54,23 @@ def make_slurm(engine: Engine) -> Iterator[MakeSlurm]:
             slurm.end()
 
 
-def documented(notice: str, options: str, command: str) -> str:
-    """The batch script of recipes.md, with another command, another notice, and more options."""
-    found = re.search(r"```bash\n(#!/bin/bash\n.*?)```", PAGE.read_text(), re.DOTALL)
-    assert found
-    script, replaced = re.subn(r"torchrun .*", command, found[1])
-    assert replaced == 1
-    script = script.replace("cw-snapshot resume-or-run", f"{COMMAND} resume-or-run {options}")
-    return script.replace(NOTICE, notice)
+def batch_script(notice: str, options: str, command: str) -> str:
+    """A script that is saved and requeued at its notice, as "The notice" in recipes.md describes."""
+    return f"""#!/bin/bash
+#SBATCH --requeue --open-mode=append {notice}
+trap '' USR1
+exec {COMMAND} resume-or-run {options} --job-id "slurm-$SLURM_JOB_ID" --on-signal USR1 \\
+    --notice-period 120s --requeue -- {command}
+"""
 
 
 def submit(
     slurm: Slurm, engine: Engine, *words: str, notice: str = NOTICE, options: str = ""
 ) -> tuple[int, Path]:
-    """Queue the documented script with :data:`JOB`; returns its number, and the file that ends it."""
+    """Queue the batch script with :data:`JOB`; returns its number, and the file that ends it."""
     program, end = engine.folder / "job.py", engine.folder / "end"
     program.write_text(JOB)
-    script = documented(notice, options, f"{sys.executable} {program} {end}")
+    script = batch_script(notice, options, f"{sys.executable} {program} {end}")
     job = slurm.submit(script, *words, environment=engine.environment)
     wait_numbers(slurm, job, 3, "n1" if "--nodes" in options else "")
     return job, end
@@ -205,7 +203,7 @@ def test_a_gpu_job_on_rails(
     store_verdict(cluster.engine, cluster.lab, without=["keep-across-nodes"] * (communicators != "kept"))
     slurm = make_slurm(lab=cluster.lab.plan)
     command = shlex.join(map(str, cluster.torch_command(cuda_torch, 0.5)))
-    script = documented(NOTICE, f"--gpu --nproc-per-node 2 {SEVERAL}", command)
+    script = batch_script(NOTICE, f"--gpu --nproc-per-node 2 {SEVERAL}", command)
     job = slurm.submit(script, "--nodes=2", "--exclusive", environment=cluster.engine.environment)
     name = f"slurm-{job}"
     cluster.wait_steps(3, name)

@@ -47,7 +47,7 @@ def missing_rights(api: KubernetesApi, namespace: str) -> list[Finding]:
         return bool(review.get("status", {}).get("allowed"))
 
     denied = [f"{verb} {resource}" for group, resource, verb in _RIGHTS if not allowed(group, resource, verb)]
-    fix = "add `healing` to the `components` of your kustomization, or set the Helm value of that name"
+    fix = "set the chart value `healing`"
     what = "the agents lack the rights to migrate pods"
     return [refusal("pod-rights", what, ", ".join(denied), fix)] if denied else []
 

@@ -1,7 +1,7 @@
 {{- /* Refuses values that would be ignored or misread. */}}
 {{- define "check-values" }}
   {{- $required := dict "image" "string" "healing" "bool" "leastPrivilege" "bool" "selinux" "bool" }}
-  {{- /* `helm upgrade --reuse-values` from an older chart leaves these out. */}}
+  {{- /* `helm upgrade --reuse-values` leaves out those that the first installation did not have. */}}
   {{- $optional := dict
     "protect" "bool" "ignoreDisruptions" "bool" "admission" "string" "kubeletFolder" "string"
     "requireDeathProof" "bool" "gpu" "bool" "runtimeClassName" "string"
@@ -68,6 +68,25 @@
   {{- end }}
 {{- end }}
 
+{{- /* Refuses what collides with the rest of the agents' pod. */}}
+{{- define "check-pod" }}
+  {{- if hasKey (.Values.podLabels | default dict) "app.kubernetes.io/name" }}
+    {{- fail "podLabels can't change \"app.kubernetes.io/name\", by which the agents find each other" }}
+  {{- end }}
+  {{- $volumes := dict }}
+  {{- range include "agent-volumes" . | fromYamlArray }}
+    {{- if hasKey $volumes .name }}
+      {{- fail (printf "extraVolumes: the pod already has a volume %q; choose another name" .name) }}
+    {{- end }}
+    {{- $_ := set $volumes .name true }}
+  {{- end }}
+  {{- range .Values.extraVolumeMounts }}
+    {{- if not (hasKey $volumes .name) }}
+      {{- fail (printf "extraVolumeMounts: there is no volume %q; add it to extraVolumes" .name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{- /* Refuses a CW_SNAPSHOT_* variable that the agents would ignore. settings.txt lists the variables that they read. */}}
 {{- define "check-settings" }}
   {{- $known := .Files.Get "settings.txt" | trim | splitList "\n" }}
@@ -88,6 +107,11 @@ WARNING: the value "image" is not set, and there is no public image. Set image=R
     {{- $meant := regexReplaceAll "^CW_?SNAP[A-Z]*_" ($name | snakecase | upper | replace "-" "_") "" | print "CW_SNAPSHOT_" }}
     {{- if and (ne $name $meant) (has $meant $known) }}
 WARNING: cw-snapshot does not read the variable {{ quote $name }} in "settings". Did you mean {{ $meant }}?
+    {{- end }}
+  {{- end }}
+  {{- with .Values.updateStrategy }}
+    {{- if ne (toString (.rollingUpdate | default dict).maxUnavailable) "100%" }}
+WARNING: "updateStrategy" does not replace all agents at once. A job on agents of two versions is not protected.
     {{- end }}
   {{- end }}
   {{- if and .Values.podMonitor (not .Values.metricsFrom) }}

@@ -12,7 +12,8 @@ kind: DaemonSet
 metadata: {name: driver, namespace: cw-snapshot, {{ include "kept" . }}}
 spec:
   selector: {matchLabels: {app.kubernetes.io/name: cw-snapshot-driver}}
-  # It has no probe. An image in which it fails at once must stop the rollout at one node.
+  updateStrategy: {{ include "all-at-once" . }}
+  # It has no probe. `kubectl rollout status` must not pass with an image in which it fails at once.
   minReadySeconds: 5
   template:
     metadata:
@@ -28,10 +29,7 @@ spec:
       tolerations: [{operator: Exists}]
       containers:
         - name: driver
-          image: {{ quote .Values.image }}
-          {{- with .Values.imagePullPolicy }}
-          imagePullPolicy: {{ quote . }}
-          {{- end }}
+          {{- include "image" . | nindent 10 }}
           args:
             - kubernetes-driver
             - --node=$(NODE)

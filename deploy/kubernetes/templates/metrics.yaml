@@ -10,12 +10,10 @@ spec:
       ports: [{protocol: TCP, port: 9465}]
 {{- end }}
 {{- if .Values.podMonitor }}
-{{- $labels := dict }}
-{{- include "set-as-text" (dict "to" $labels "values" .Values.podMonitorLabels) }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata: {name: agents, namespace: cw-snapshot, labels: {{ toJson $labels }}}
+metadata: {name: agents, namespace: cw-snapshot, labels: {{ include "as-text" (list .Values.podMonitorLabels) }}}
 spec:
   selector: {matchLabels: {app.kubernetes.io/name: cw-snapshot}}
   podMetricsEndpoints:

@@ -45,6 +45,8 @@ metadata: {name: webhook, namespace: cw-snapshot}
 spec:
   # A drain makes new pods just when it may evict one of these.
   replicas: 2
+  # Without the webhook, a saved job starts from the beginning. So an old pod goes only once a new one is ready.
+  strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 0, maxSurge: 1}}
   selector: {matchLabels: {app.kubernetes.io/name: cw-snapshot-webhook}}
   template:
     metadata:
@@ -64,10 +66,7 @@ spec:
           labelSelector: {matchLabels: {app.kubernetes.io/name: cw-snapshot-webhook}}
       containers:
         - name: webhook
-          image: {{ quote .Values.image }}
-          {{- with .Values.imagePullPolicy }}
-          imagePullPolicy: {{ quote . }}
-          {{- end }}
+          {{- include "image" . | nindent 10 }}
           # The kubelet's port number, which the firewalls of private clusters leave open for the API server.
           args: [kubernetes-webhook, --port=10250, --save-seconds={{ include "save-seconds" . }}, --steering-dir=/steering, /certificate]
           ports: [{name: https, containerPort: 10250}]
@@ -75,11 +74,7 @@ spec:
           # The API server calls a deleted pod until it has heard of the deletion.
           lifecycle: {preStop: {sleep: {seconds: 5}}}
           resources: {requests: {cpu: 50m, memory: 64Mi}}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
+          {{- include "confined" . | nindent 10 }}
           volumeMounts:
             - {name: certificate, mountPath: /certificate, readOnly: true}
             - {name: steering, mountPath: /steering, readOnly: true}

@@ -17,10 +17,10 @@ from cw_snapshot.snapshot.kernel.access import lsm
 
 _CODE = "security-label"
 _FIXES = {
-    lsm.APPARMOR: "mount securityfs at /sys/kernel/security for the agent, as deploy/kubernetes/base does, "
+    lsm.APPARMOR: "mount securityfs at /sys/kernel/security for the agent, as the Helm chart does, "
     "and remove /run/criu.kdat",
     lsm.SELINUX: "give the agent the node's /sys/fs/selinux, writable, and /etc/selinux, as "
-    "deploy/kubernetes/selinux does, and remove /run/criu.kdat",
+    "the chart value `selinux` does, and remove /run/criu.kdat",
     lsm.OTHER: "run the container with the agent's label",
 }
 

@@ -14,7 +14,7 @@ import yaml
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import has_ended
 from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import NODES, until
-from tests.support.kubernetes.deployment import DEPLOY, losses, name_of
+from tests.support.kubernetes.deployment import OWN_WRAPPER, losses, name_of
 from tests.support.kubernetes.pods import APART, undisturbed
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
@@ -143,7 +143,7 @@ def test_all_ranks_get_the_same_variables_for_nccl_without_any_agent(labelled) -
 
 def test_a_manifest_with_its_own_standby_is_not_wrapped_twice(labelled) -> None:
     team = labelled("often")
-    claim = (DEPLOY / "examples/claim.yaml").read_text().replace("training", team.name)
+    claim = (OWN_WRAPPER / "claim.yaml").read_text().replace("training", team.name)
     team.cluster.apply(*yaml.safe_load_all(claim), team.example("job.yaml"))
     first = team.training()
     assert not is_wrapped(first[0])

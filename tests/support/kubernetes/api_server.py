@@ -10,6 +10,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +20,16 @@ from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
 from cw_snapshot.lab import certificates
+from tests.support.kubernetes import chart
 from tests.support.kubernetes.cluster import PROGRAMS, until
 
-_BASE = Path(__file__).parents[3] / "deploy/kubernetes/base"
 _USERS = {"admin": "admin,1,system:masters", "agent": "system:serviceaccount:cw-snapshot:agent,2"}
 _LIMIT = timedelta(seconds=60)
+
+
+@cache
+def _store_manifests() -> str:
+    return chart.manifests("store.yaml")
 
 
 class ApiServer:
@@ -41,7 +47,7 @@ class ApiServer:
         return answer
 
     def apply(self, manifests: str) -> None:
-        for one in yaml.safe_load_all(manifests):
+        for one in filter(None, yaml.safe_load_all(manifests)):
             path = f"/apis/{one['apiVersion']}" if "/" in one["apiVersion"] else "/api/v1"
             if namespace := one["metadata"].get("namespace"):
                 path += f"/namespaces/{namespace}"
@@ -51,7 +57,7 @@ class ApiServer:
     def new_store(self) -> dict[str, Any]:
         """Apply the shipped store.yaml under a new name; returns the `store` of a cluster file."""
         name = f"store-{secrets.token_hex(4)}"
-        self.apply((_BASE / "store.yaml").read_text().replace("cw-snapshot-store", name))
+        self.apply(_store_manifests().replace("cw-snapshot-store", name))
         path = f"/api/v1/namespaces/{name}/configmaps"
         until("the role applies", lambda: self.agent.call("GET", path, None, _LIMIT)[0] == 200)
         files = {"authority": str(self.agent.authority), "token_file": str(self.agent.token_file)}
@@ -124,6 +130,5 @@ def api_server(folder: Path, server_options: str = "") -> Iterator[ApiServer]:
         )
         server = ApiServer(folder, port, process)
         until("the API server is ready", server.is_ready)
-        for name in ("namespace.yaml", "rbac.yaml"):
-            server.apply((_BASE / name).read_text())
+        server.apply(chart.manifests("namespace.yaml", "rbac.yaml", protect=False))
         yield server

@@ -139,15 +139,27 @@ class Kubernetes:
     def powered_off(self, node: str) -> Iterator[None]:
         """Cut a node's link and kill all its processes. Afterwards it boots again, with its files."""
         self.link(node, "down")
-        cgroup = Path((self.folder / node / "cgroups").read_text().split()[0])
-        for pid in (cgroup / _DAEMONS / "cgroup.procs").read_text().split():
-            with suppress(OSError):
-                if b"node.sh" in Path(f"/proc/{pid}/cmdline").read_bytes():  # pid 1 of the node's namespace
-                    os.kill(int(pid), signal.SIGKILL)
+        self._signal_daemon(node, b"node.sh", signal.SIGKILL)  # pid 1 of the node's namespace
         try:
             yield
         finally:
             (self.folder / node / "power-on").touch()
+
+    @contextmanager
+    def kubelet_stopped(self, node: str) -> Iterator[None]:
+        self._signal_daemon(node, b"kubelet.json", signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._signal_daemon(node, b"kubelet.json", signal.SIGCONT)
+
+    def _signal_daemon(self, node: str, word: bytes, number: int) -> None:
+        """Signal those of a node's own processes that have `word` in their command line."""
+        cgroup = Path((self.folder / node / "cgroups").read_text().split()[0])
+        for pid in (cgroup / _DAEMONS / "cgroup.procs").read_text().split():
+            with suppress(OSError):
+                if word in Path(f"/proc/{pid}/cmdline").read_bytes():
+                    os.kill(int(pid), number)
 
     def mark_silent(self, node: str) -> None:
         """The node controller would say so too, but it is told to be patient with this slow machine."""

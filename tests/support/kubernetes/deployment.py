@@ -1,6 +1,4 @@
-"""Installs deploy/kubernetes with kustomize, as docs/reference/kubernetes.md says, and runs its examples
-with a cheap training.
-"""
+"""Installs the agents of deploy/kubernetes, and runs pods that start cw-standby with a cheap training."""
 
 from __future__ import annotations
 
@@ -14,10 +12,11 @@ import yaml
 
 from tests.support.coordinator.health_issues import build_nvml
 from tests.support.engine import whole_lines
-from tests.support.kubernetes import images
+from tests.support.kubernetes import chart, images
 from tests.support.kubernetes.cluster import NODES, Kubernetes, until
 
-DEPLOY = images.CHECKOUT / "deploy/kubernetes"
+OWN_WRAPPER = Path(__file__).with_name("own_wrapper")
+"""Manifests whose pods start cw-standby themselves, and the claim that gives them that program."""
 STEPS = 600
 _SENSORS = "/var/lib/cw-snapshot/sensors"
 _POLICY = """\
@@ -64,9 +63,9 @@ def host_folders(paths: list[str], prefix: str = "host") -> tuple[list[Any], lis
     return volumes, mounts
 
 
-def agents_mounts(*more: str) -> dict[str, Any]:
-    """The patch of the agents' pod that gives it this checkout, and `more` folders of the node."""
-    volumes, mounts = host_folders([*images.AGENT_MOUNTS, *more])
+def agents_mounts() -> dict[str, Any]:
+    """The patch of the agents' pod that gives it this checkout."""
+    volumes, mounts = host_folders(images.AGENT_MOUNTS)
     return {
         "volumes": volumes,
         "initContainers": [{"name": "join", "volumeMounts": mounts}],
@@ -113,42 +112,28 @@ def install_nvml(cluster: Kubernetes) -> dict[str, str]:
     return {"FAKE_NVML": _SENSORS, "CW_SNAPSHOT_LIBNVML": f"{_SENSORS}/{nvml.name}"}
 
 
-def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
-    """Install or update the agents, and wait for them.
-
-    :param store: False for the arguments of the manifests that were released before the store.
-    """
-    overlay, repository = cluster.folder / "overlay", cluster.folder / "repository"
-    if not overlay.exists():
-        overlay.mkdir()
-        make_authority(overlay)
+def deploy(cluster: Kubernetes, **values: object) -> None:
+    """Install or update only the agents, with these values of the chart, and wait for them."""
+    folder, repository = cluster.folder / "deployed", cluster.folder / "repository"
+    is_first = not folder.exists()
+    if is_first:
+        folder.mkdir()
+        make_authority(folder)
         init = [str(images.CHECKOUT / ".venv/bin/cw-snapshot"), "repo", "init", "--repo", str(repository)]
         subprocess.run(init, check=True)
-        variables = install_nvml(cluster).items()
-        (overlay / "nvml.env").write_text("".join(f"{name}={value}\n" for name, value in variables))
-    (overlay / "policy.yaml").write_text(_POLICY)
-    pod = agents_mounts(str(repository))
-    if not store:
-        peers = ["kubernetes-peers", "--service=$(NAMESPACE)/agents", "/run/peers"]
-        pod["initContainers"][0]["args"] = [*peers, "--join=$(NODE)", "--authority-dir=/authority"]
-        pod["containers"][2]["args"] = peers
-    ours = {"namespace": "cw-snapshot"}
-    patch = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "agent", **ours}}
-    spec = {"template": {"spec": pod}, "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}}}
-    settings = [f"CW_SNAPSHOT_REPOSITORY={repository}", "CW_SNAPSHOT_MAX_PAUSE=60s"]
-    kustomization = {
-        "resources": [os.path.relpath(DEPLOY / "base", overlay)],
-        "components": [os.path.relpath(DEPLOY / name, overlay) for name in components],
-        "images": [{"name": "localhost/cw-snapshot", "newTag": images.TAG}],
-        "configMapGenerator": [
-            {"name": "settings", "behavior": "merge", "literals": settings, "envs": ["nvml.env"], **ours},
-            {"name": "policy", "behavior": "replace", "files": ["policy.yaml"], **ours},
-        ],
-        "secretGenerator": [{"name": "authority", "files": ["tls.crt", "tls.key"], **ours}],
-        "patches": [{"patch": yaml.safe_dump({**patch, "spec": spec})}],
-    }
-    (overlay / "kustomization.yaml").write_text(yaml.safe_dump(kustomization))
-    cluster.kubectl("apply", "-k", overlay)
+        (folder / "nvml.json").write_text(json.dumps(install_nvml(cluster)))
+    settings = {"CW_SNAPSHOT_REPOSITORY": str(repository), "CW_SNAPSHOT_MAX_PAUSE": "60s"}
+    settings |= json.loads((folder / "nvml.json").read_text())
+    objects = chart.objects(image=images.AGENT, protect=False, policy=_POLICY, settings=settings, **values)
+    (pod,) = (entry["spec"]["template"]["spec"] for entry in objects if entry["kind"] == "DaemonSet")
+    volumes, mounts = host_folders([*images.AGENT_MOUNTS, str(repository)])
+    pod["volumes"] += volumes
+    for container in pod["initContainers"] + pod["containers"]:
+        container["volumeMounts"] += mounts
+    cluster.apply(*objects)
+    if is_first:
+        files = ("--cert", folder / "tls.crt", "--key", folder / "tls.key")
+        cluster.kubectl("create", "secret", "tls", "authority", "-n", "cw-snapshot", *files)
     wait_for_agents(cluster)
 
 
@@ -178,7 +163,7 @@ class Tenant:
         os.chown(self.data, 1000, 1000)
         (self.data / "slow").touch()
         metadata = {"name": name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
-        claim = (DEPLOY / "examples/claim.yaml").read_text().replace("training", name)
+        claim = (OWN_WRAPPER / "claim.yaml").read_text().replace("training", name)
         data = claim.replace("cws", "data").replace("/opt/data", str(self.data))
         claims = yaml.safe_load_all(
             f"{'' if only_data else claim}---\n{data.replace('ReadOnly', 'ReadWrite')}"
@@ -191,9 +176,9 @@ class Tenant:
     def example(self, file: str | Path) -> Any:
         """The example Job, or the Job that JobSet's controller makes of the example JobSet.
 
-        :param file: the name of an example, or the absolute path of a copy.
+        :param file: the name of a file in `OWN_WRAPPER`, or an absolute path.
         """
-        shipped = next(yaml.safe_load_all((DEPLOY / "examples" / file).read_text()))
+        shipped = next(yaml.safe_load_all((OWN_WRAPPER / file).read_text()))
         spec = shipped["spec"]
         if shipped["kind"] == "JobSet":
             spec = spec["replicatedJobs"][0]["template"]["spec"]

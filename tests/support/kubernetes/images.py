@@ -85,5 +85,10 @@ def build(folder: Path) -> None:
     if RELEASED:
         (folder / "agent").symlink_to(Path(RELEASED).absolute())
     else:
-        with _image(folder / "agent", AGENT, f"{sys.prefix}/bin/cw-snapshot", more_path=f":{sys.prefix}/bin"):
-            pass
+        build_agent(folder / "agent", AGENT, Path(sys.prefix))
+
+
+def build_agent(archive: Path, name: str, prefix: Path) -> None:
+    """Make an empty image that runs the cw-snapshot of a virtual environment, which pods must mount."""
+    with _image(archive, name, f"{prefix}/bin/cw-snapshot", more_path=f":{prefix}/bin"):
+        pass

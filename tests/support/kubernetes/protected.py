@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.kubernetes import images
+from tests.support.kubernetes.chart import DEPLOY
 from tests.support.kubernetes.cluster import NODES, Kubernetes, running, until
 from tests.support.kubernetes.controllers import manifests, running_controllers
 from tests.support.kubernetes.deployment import (
-    DEPLOY,
     Tenant,
     add_checkout,
     host_folders,
@@ -52,6 +52,8 @@ class ChartSite:
         self.cluster = cluster
         self.chart = chart
         self.repository = cluster.folder / "shared/repository"
+        self.program = images.CHECKOUT / ".venv/bin/cw-snapshot"
+        """It creates the repository."""
         self._without_agent: tuple[str, ...] = ()
 
     def helm(self, *words: object, given: str = "") -> str:
@@ -82,8 +84,7 @@ class ChartSite:
         add_checkout(cluster)
         if is_first:
             self.repository.parent.mkdir(exist_ok=True)
-            program = images.CHECKOUT / ".venv/bin/cw-snapshot"
-            subprocess.run([program, "repo", "init", "--repo", self.repository], check=True)
+            subprocess.run([self.program, "repo", "init", "--repo", self.repository], check=True)
             make_authority(cluster.folder)
             files = ("--cert", cluster.folder / "tls.crt", "--key", cluster.folder / "tls.key")
             cluster.kubectl("create", "secret", "tls", "authority", "-n", "cw-snapshot", *files)

@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.kubernetes.admission.wrapping import patch_for
 from cw_snapshot.coordinator.kubernetes.driver.run_control import PodRunControl
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 
-DEFAULT_POLICY = Path(__file__).parents[3] / "deploy/kubernetes/base/policy.yaml"
+DEFAULT_POLICY = Path(__file__).parents[3] / "deploy/kubernetes/policies/default.yaml"
 INDEX = "batch.kubernetes.io/job-completion-index"
 TEMPLATE = {"spec": {"containers": [{"name": "main", "image": "image", "command": ["train"]}]}}
 

@@ -1,4 +1,4 @@
-"""Which route has which feature."""
+"""Which route has which feature. The manual joins the ways of starting a job by hand into one column."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Route(Enum):
     SUPERVISED = "`resume-or-run --nodes`"
     STANDBY = "`cw-standby`"
     PLUGIN = "Slurm plugin"
-    WRAPPED = "wrapped pod"
+    WRAPPED = "label"
 
 
 class Feature(Enum):
@@ -41,19 +41,34 @@ ROUTES_WITH = {
     Feature.SCRATCH: _UNCHANGED,
     Feature.OWN_CHECKPOINT: _UNCHANGED,
 }
+_BY_HAND = [route for route in Route if route not in _UNCHANGED]
+_TESTED_APART = {
+    "migrates while it runs": ("yes [2] [20]", "no", "yes [22]"),
+    "loses no step when a node dies: same step": ("yes [23] [24]", "no", "yes, by an annotation [25]"),
+    "likewise if it is sharded: the mirror": ("yes [26] [27]", "no", "yes, by an annotation [28]"),
+    "moves to a spare that is kept for it": ("yes [10] [16]", "no", "yes, held by a placeholder pod [13]"),
+}
+"""The rows that the trial does not try. The numbers are those of the page's list of tests."""
 
 
 def features_of(route: Route) -> dict[Feature, bool]:
     return {feature: route in ROUTES_WITH[feature] for feature in Feature}
 
 
+def _cell(column: list[Route], routes_with_feature: set[Route]) -> str:
+    without = [route.value for route in column if route not in routes_with_feature]
+    if len(without) == len(column):
+        return "no"
+    return f"yes, except with {' or '.join(without)}" if without else "yes"
+
+
 def with_table(page: str) -> str:
     """Return the manual's page, with the table in place of the one that it has."""
-    rows = [["the job", *(route.value for route in Route)]]
-    rows += (
-        [feature.value, *("yes" if route in ROUTES_WITH[feature] else "no" for route in Route)]
-        for feature in Feature
-    )
+    rows = [["the job", "by hand", Route.PLUGIN.value, Route.WRAPPED.value]]
+    for feature, routes in ROUTES_WITH.items():
+        cells = (_cell(column, routes) for column in (_BY_HAND, [Route.PLUGIN], [Route.WRAPPED]))
+        rows.append([feature.value, *cells])
+    rows += ([feature, *cells] for feature, cells in _TESTED_APART.items())
     header, *lines = (f"| {' | '.join(row)} |\n" for row in rows)
     table = "".join([header, "|---" * len(rows[0]) + "|\n", *lines])
     new_page, count = re.subn(r"(?m)^\| the job \|.*\n(\|.*\n)*", lambda _: table, page)

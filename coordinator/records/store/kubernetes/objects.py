@@ -49,7 +49,7 @@ _REFUSED = (HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND)
 class KubernetesRefusesError(ClusterStoreDeniedError):
     """The cluster store, {store}, refuses: {why}
 
-    Fix: apply deploy/kubernetes/base/store.yaml, which has the namespace and its Role. Outside a pod, the
+    Fix: install the Helm chart, whose templates/store.yaml has the namespace and its Role. Outside a pod, the
     cluster file's `token_file` needs a valid token of an account with that Role.
     """
 

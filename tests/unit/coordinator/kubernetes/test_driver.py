@@ -168,7 +168,7 @@ def test_saved_work_is_given_up_with_a_reason(run, why):
 
 @pytest.mark.parametrize(("wrapped", "answer"), [(True, "run"), (False, "plain")])
 def test_ranks_on_gpus_get_our_variables_only_if_all_do(run, wrapped, answer):
-    run.api.install((DEFAULT_POLICY.parent / "../gpu/policy.yaml").read_text())
+    run.api.install(DEFAULT_POLICY.with_name("gpu.yaml").read_text())
     run.job = run.api.job(2, template=WITH_GPUS)
     run.create("a", 0)
     assert run.ask("a") == "wait"
@@ -178,7 +178,7 @@ def test_ranks_on_gpus_get_our_variables_only_if_all_do(run, wrapped, answer):
 
 
 def test_the_first_pods_node_chooses_the_gpu_features_for_all(run):
-    run.api.install((DEFAULT_POLICY.parent / "../gpu/policy.yaml").read_text())
+    run.api.install(DEFAULT_POLICY.with_name("gpu.yaml").read_text())
     run.job = run.api.job(2, template=WITH_GPUS)
     for rank, name in enumerate("ab"):
         run.control = replace(run.control, gpu_variables=lambda pods, name=name: {name: str(pods)})

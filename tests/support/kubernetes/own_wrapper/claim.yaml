@@ -1,11 +1,9 @@
 # Gives the namespace `training` each node's /opt/cws, since Pod Security's `baseline` forbids hostPath
-# volumes. An administrator applies one copy for each namespace. Keep the claim's name:
-# base/read-only-claim.yaml goes by it.
+# volumes. The chart's read-only-claim.yaml goes by the claim's name.
 apiVersion: v1
 kind: PersistentVolume
 metadata:
   name: cws-training
-  labels: {app.kubernetes.io/name: cw-snapshot}  # ../host-folder goes by it
 spec:
   claimRef: {name: cws, namespace: training}
   storageClassName: ""

@@ -1,3 +1,5 @@
+{{- if .Values.healing }}
+# The rights to migrate pods, and to report as Events what happened to them: docs/reference/kubernetes.md.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: cw-snapshot-healing}
@@ -16,3 +18,4 @@ kind: ClusterRoleBinding
 metadata: {name: cw-snapshot-healing}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cw-snapshot-healing}
 subjects: [{kind: ServiceAccount, name: agent, namespace: cw-snapshot}]
+{{- end }}

@@ -7,8 +7,7 @@ spec:
   selector: {app.kubernetes.io/name: cw-snapshot}
   ports: [{name: agent, port: 7431}]
 ---
-# Metrics name every tenant's jobs and need no login: add a policy that admits your Prometheus to port 9465.
-# With Helm, the value `metricsFrom` adds that policy.
+# Metrics name every tenant's jobs and need no login. The value `metricsFrom` admits your Prometheus to port 9465.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: agents, namespace: cw-snapshot}

@@ -1,6 +1,11 @@
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: agent, namespace: cw-snapshot}
+metadata:
+  name: agent
+  namespace: cw-snapshot
+  {{- with include "account-annotations" . }}
+  annotations: {{ . }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -1,5 +1,6 @@
-# All pods of a node run the same cw-standby, so none may write to its folder. A PersistentVolume can't
-# enforce that, and the kubelet creates a missing subPath even in a read-only volume.
+# A namespace may have a claim `cws` of the node's folder with cw-standby, for pods that start it themselves. All
+# pods of a node run that program, so none may write there. A PersistentVolume can't enforce that, and the kubelet
+# creates a missing subPath even in a read-only volume.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: cw-snapshot-read-only-claim}
