@@ -19,6 +19,7 @@ from typing import Any
 
 import grpc
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.protocol.barrier import (
     RESTORE,
     TAKE,
@@ -79,7 +80,7 @@ class Agents:
     """The gRPC methods of all agents. They can't tell which of them is called."""
 
     async def describe(self, _request: wire.DescribeRequest, _context: object) -> wire.NodeFacts:
-        return wire.NodeFacts(protocol=service.PROTOCOL)
+        return wire.NodeFacts(version=this_build().version)
 
     async def operate(
         self, messages: AsyncIterator[wire.ToNode], _context: object
@@ -108,7 +109,7 @@ class Agents:
                     yield wire.FromNode(vote=vote)
 
 
-def _handler(agents: Agents) -> grpc.GenericRpcHandler:
+def _handlers(agents: Agents) -> list[grpc.GenericRpcHandler]:
     def coding(request: Any) -> dict[str, Any]:
         return {
             "request_deserializer": request.FromString,
@@ -119,12 +120,13 @@ def _handler(agents: Agents) -> grpc.GenericRpcHandler:
         "Describe": grpc.unary_unary_rpc_method_handler(agents.describe, **coding(wire.DescribeRequest)),
         "Operate": grpc.stream_stream_rpc_method_handler(agents.operate, **coding(wire.ToNode)),
     }
-    return grpc.method_handlers_generic_handler(service.SERVICE, methods)
+    names = (service.SERVICE, service.SERVICE_OF_ALL_VERSIONS)
+    return [grpc.method_handlers_generic_handler(name, methods) for name in names]
 
 
 async def main() -> None:
     server = grpc.aio.server(options=service.KEEPALIVE)
-    server.add_generic_rpc_handlers([_handler(Agents())])
+    server.add_generic_rpc_handlers(_handlers(Agents()))
     identity = TlsIdentity(*(Path(path) for path in sys.argv[1:4]))
     port = server.add_secure_port("127.0.0.1:0", identity.server())
     await server.start()

@@ -47,7 +47,7 @@ def record(target: Path) -> None:
     def recording(open_method: Callable[..., Any]) -> Callable[..., Any]:
         def open_recorded(channel: Channel, method: str, request_serializer: Any, response_deserializer: Any):
             def note(message: Any, direction: str) -> Any:
-                if method.startswith(f"/{service.SERVICE}/"):
+                if method.split("/")[1] in (service.SERVICE, service.SERVICE_OF_ALL_VERSIONS):
                     document = MessageToDict(message, preserving_proto_field_name=True)
                     fields.update(fields_of(document, f"{method.rpartition('/')[2]} {direction}"))
                 return message

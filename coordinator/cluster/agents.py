@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 import grpc
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -36,6 +37,7 @@ from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.versions import UNSTATED_VERSION, VersionDiffersError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.node.monitoring.plugin_replies import ProcessNetStats
@@ -271,7 +273,7 @@ class AgentClient:
         self.identity = identity
         self.known_error = known_error
         self.who = who or _requester()
-        self.metadata = ((service.WHO, self.who),)
+        self.metadata = service.metadata(self.who)
         self.relayed_streams: list[RelayedStream] = []
         self.credentials = credentials
         self._options = options
@@ -315,7 +317,8 @@ class AgentClient:
     def describe_call(
         self, job: str = "", limit: timedelta = CALL_TIMEOUT, epoch: int = 0
     ) -> AgentCall[wire.NodeFacts]:
-        """Ask for the node's cw-snapshot version, network interfaces and running jobs.
+        """Ask for the node's cw-snapshot version, network interfaces and running jobs. An agent of
+        another version answers too (`versions.py`).
 
         :param job: the node also reports whether this job runs there, and the sequence number (epoch) of its
             newest operation.
@@ -358,7 +361,7 @@ class AgentClient:
     ) -> AgentCall[wire.JobFacts]:
         """Stop a tree, with SIGKILL after `grace`.
 
-        :param incarnation: stop only this one; None for any. Older agents take 0 for any too.
+        :param incarnation: stop only this one; None for any.
         :param epoch: the node refuses if it has seen a higher one; 0 for no check.
         :param stops_job: the whole job is being stopped, so its containers must not roll it back.
         """
@@ -431,11 +434,10 @@ class AgentClient:
         # Never the request itself: it may hold a key or a job's environment.
         call_name = f"{name} {request.topic}" if isinstance(request, wire.Question) else name
         _log.debug("call %s to %s", call_name, self.node)
-        metadata = (*self.metadata, (service.OPERATION, current_operation()))
+        metadata = service.metadata(self.who, current_operation())
         try:
-            return await service.call(self.channel, name)(
-                request, timeout=limit.total_seconds(), metadata=metadata
-            )
+            call = service.call(self.channel, name, service.service_for(request))
+            return await call(request, timeout=limit.total_seconds(), metadata=metadata)
         except grpc.RpcError as error:
             failure = self.error_of(error)
             self._was_unreachable |= isinstance(failure, NodeUnreachableError)
@@ -444,7 +446,7 @@ class AgentClient:
 
     def error_of(self, error: grpc.RpcError) -> CwError:
         """Convert the error of a failed gRPC call into a `CwError`: the one that the agent raised, or one
-        saying that the agent is too old, fails in TLS, or is unreachable.
+        saying that the agent has another version, fails in TLS, or is unreachable.
         """
         call: Any = error  # grpc.aio errors carry the call's status
         return self._error_of_status(call.code(), call.details() or "")
@@ -455,7 +457,6 @@ class AgentClient:
         return RelayedCall(
             node=self.node,
             address=self.address,
-            service=service.callers_service(),
             method=method,
             who=self.who,
             operation=current_operation(),
@@ -474,7 +475,7 @@ class AgentClient:
         if code is grpc.StatusCode.FAILED_PRECONDITION:
             return remote_errors.from_text(details, self.node)
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            return AgentTooOldError(node=self.node)
+            return VersionDiffersError(versions={self.node: UNSTATED_VERSION}, ours=this_build().version)
         for pattern, why in _TLS_FAILURES.items():
             if re.search(pattern, details):
                 return NodeCertificateError(node=self.node, address=self.address, why=why)

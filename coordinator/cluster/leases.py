@@ -56,10 +56,6 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.errors.handling import Blame, Retry
 
 _log = logging.getLogger(__name__)
-PROTOCOL = 6
-"""The lowest version of the agents' protocol that supports leases. Older agents would run a tree without a
-lease guard.
-"""
 NO_LEASE = "lease-lost"
 """The code of the finding in the record of a job that a recovery could not give a lease again."""
 _FEWEST_WITNESSES = 3

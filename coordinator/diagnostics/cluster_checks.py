@@ -20,8 +20,8 @@ from cw_snapshot.coordinator.cluster.agents import (
     Cluster,
     NodeCertificateError,
     NodeUnreachableError,
-    is_too_old,
 )
+from cw_snapshot.coordinator.cluster.versions import other_versions
 from cw_snapshot.coordinator.config.open_repository import repository_fingerprint
 from cw_snapshot.coordinator.diagnostics import node_checkups
 from cw_snapshot.coordinator.diagnostics.node_checkups import Clients, NodeCheckup, answered
@@ -56,8 +56,7 @@ def check_nodes(
     out_of_service: Collection[str] = (),
     limit: timedelta = CALL_TIMEOUT,
 ) -> list[Finding]:
-    """Check all nodes of a cluster, in four rounds of questions. Agents that are too old for a question are
-    named, and checked as far as they can be.
+    """Check all nodes of a cluster, in four rounds of questions. Agents of another version are only named.
 
     :param out_of_service: the nodes that are off or drained. That they don't answer is only a warning.
     :param limit: how long a node may take for an answer, besides what the number of nodes adds.
@@ -81,7 +80,10 @@ def check_nodes(
     with cluster.connect(list(cluster.nodes)) as clients:
         descriptions = node_checkups.describe(clients, limit)
         facts = answered(descriptions)
-        checkup_answers = node_checkups.checkups({node: clients[node] for node in facts}, limit, listen=True)
+        versions = other_versions(facts)
+        checkup_answers = node_checkups.checkups(
+            {node: clients[node] for node in facts if node not in versions}, limit, listen=True
+        )
         checkups = answered(checkup_answers)
         checked_clients = {node: clients[node] for node in checkups}
         ports = {node: checkup.answer["port"] for node, checkup in checkups.items()}
@@ -197,28 +199,18 @@ def _versions(
     facts: Mapping[str, wire.NodeFacts], checkup_answers: Mapping[str, NodeCheckup | CwError]
 ) -> NodeFindings:
     our_build = this_build()
-    for node, answer in checkup_answers.items():
-        node_build = Build(facts[node].version, facts[node].commit)
-        if isinstance(answer, CwError) and is_too_old(answer):
-            what = "some agents are too old to check their certificate's expiry, clock, ports and repository"
-            yield node, Finding("versions", Severity.WARNING, what, str(node_build), _UPGRADE)
+    for node, of_node in facts.items():
+        node_build = Build(of_node.version, of_node.commit)
+        answer = checkup_answers.get(node)
+        if node_build.version != our_build.version:
+            what = f"some agents have another version than this machine's {our_build.version}, and refuse it"
+            yield node, refusal("versions", what, str(node_build), _UPGRADE)
         elif isinstance(answer, CwError):
-            yield (
-                node,
-                refusal("agents", "some agents could not be checked", error_reason(answer), answer.fix),
-            )
+            what = "some agents could not be checked"
+            yield node, refusal("agents", what, error_reason(answer), answer.fix)
         elif node_build != our_build:
             what = f"some agents run another build than this machine, which has {our_build}"
-            # An agent without a commit reads its version from the installed files at each call. After an
-            # upgrade without a restart, it claims the new version.
-            evidence = str(node_build) if node_build.commit else _old_agent(node_build.version, our_build)
-            yield node, Finding("versions", Severity.WARNING, what, evidence, _UPGRADE)
-
-
-def _old_agent(installed_version: str, our_build: Build) -> str:
-    if installed_version == our_build.version:
-        return f"{installed_version} is installed, but the agent still runs a release before 0.3.0"
-    return installed_version
+            yield node, Finding("versions", Severity.WARNING, what, str(node_build), _UPGRADE)
 
 
 def _clocks(checkups: Mapping[str, NodeCheckup]) -> NodeFindings:
@@ -264,8 +256,6 @@ def repository_findings(
 
 def _repository(answer: RepositoryAnswer | CwError, our_fingerprint: str) -> Finding | None:
     if isinstance(answer, CwError):
-        if is_too_old(answer):
-            return None
         what = "a node can't reach the repository"
         evidence = error_reason(answer)
     elif answer["fingerprint"] != our_fingerprint:

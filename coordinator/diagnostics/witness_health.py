@@ -4,8 +4,7 @@ A job with a lease is killed unless a majority of its witnesses, which are agent
 A witness counts only if it does so. That its agent answers is not enough.
 
 Each tree's guard asks the witnesses for renewals. `answers` below has an entry for each witness that has
-answered us: its leases by job id, or None if it is an older agent that refuses to tell them. Such a witness
-is taken to be healthy.
+answered us: its leases by job id.
 """
 
 from __future__ import annotations
@@ -111,9 +110,9 @@ def witnesses_of(job: ClusterJob, cluster: Cluster) -> tuple[str, ...]:
     return tuple(job.witnesses or cluster.witnesses) if job.lease else ()
 
 
-def _own_leases(job: ClusterJob, answers: Mapping[str, Renewals | None]) -> dict[str, RenewalsJson]:
+def _own_leases(job: ClusterJob, answers: Mapping[str, Renewals]) -> dict[str, RenewalsJson]:
     """Return the lease of the job's current incarnation as each witness has it. Some may lack it."""
-    leases = {node: (renewals or {}).get(job.id) for node, renewals in answers.items()}
+    leases = {node: renewals.get(job.id) for node, renewals in answers.items()}
     return {
         node: lease
         for node, lease in leases.items()
@@ -121,7 +120,7 @@ def _own_leases(job: ClusterJob, answers: Mapping[str, Renewals | None]) -> dict
     }
 
 
-def _actual_witnesses(job: ClusterJob, cluster: Cluster, answers: Mapping[str, Renewals | None]) -> list[str]:
+def _actual_witnesses(job: ClusterJob, cluster: Cluster, answers: Mapping[str, Renewals]) -> list[str]:
     """Return the witnesses that the lease itself names. The cluster file may have changed since."""
     leases = list(_own_leases(job, answers).values())
     if leases:
@@ -129,7 +128,7 @@ def _actual_witnesses(job: ClusterJob, cluster: Cluster, answers: Mapping[str, R
     return list(witnesses_of(job, cluster))
 
 
-def judge(job: ClusterJob, witnesses: Sequence[str], answers: Mapping[str, Renewals | None]) -> WitnessHealth:
+def judge(job: ClusterJob, witnesses: Sequence[str], answers: Mapping[str, Renewals]) -> WitnessHealth:
     """Return the health of a job's witnesses, for the tree that the fewest of them renew. Pure.
 
     A tree that no witness hears from has ended, has not begun, or is on a dead node. It shows nothing about
@@ -154,7 +153,7 @@ def judge(job: ClusterJob, witnesses: Sequence[str], answers: Mapping[str, Renew
     if not lagging_by_tree:
         return at_best
 
-    without_lease = tuple(node for node in witnesses if answers.get(node) is not None and node not in leases)
+    without_lease = tuple(node for node in witnesses if node in answers and node not in leases)
     return WitnessHealth(at_best.witnesses, at_best.silent, without_lease, max(lagging_by_tree, key=len))
 
 

@@ -39,6 +39,7 @@ from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectTables
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, TreePosition, start_tree
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_witness import witness_of
+from cw_snapshot.coordinator.node.leftover_helpers import AGENT_VERSION
 from cw_snapshot.coordinator.node.mirror.folders import memory_folder
 from cw_snapshot.coordinator.node.monitoring import nic_maintenance, nic_usage
 from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
@@ -133,6 +134,7 @@ class Agent:
         self._settings = settings
         self._gate = EpochGate(settings.state_dir)
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
+        environment[AGENT_VERSION] = self._build.version
         environment |= {
             name: value
             for name, value in settings.to_environment().items()
@@ -147,6 +149,10 @@ class Agent:
         self._redirects = RedirectTables(settings.state_dir, self._has_operation)
         self._datagrams = DatagramServer(settings.state_dir, witness_of(node, settings.state_dir).renew)
         self.moves = MigrationWatchdog(settings.state_dir)
+
+    @property
+    def node(self) -> str:
+        return self._node
 
     def start_services(self, address: str) -> None:
         """Start the services that share the agent's HOST:PORT: migration outcomes and leases over UDP, and
@@ -391,13 +397,6 @@ class Agent:
 
         :param call_scope: the operation counts against those limits until this is closed.
         """
-        if begin.protocol > service.PROTOCOL:
-            raise remote_errors.NewerProtocolError(
-                wanted=begin.protocol,
-                known=service.PROTOCOL,
-                node=self._node,
-                version=self._build.version,
-            )
         check_begin(begin)
         call_scope.enter_context(self.calls.counting("operate", caller))
         if begin.HasField("restore"):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import resource
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
 import grpc
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
 from cw_snapshot.coordinator.node.monitoring import checkup
@@ -18,6 +19,7 @@ from cw_snapshot.coordinator.protocol.relay import service as relay_service
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.versions import UNSTATED_VERSION, VersionDiffersError
 
 _THREADS = 1 << 16
 """The most threads with which an agent answers gRPC calls. Threads are made on demand, and the number is so
@@ -35,10 +37,39 @@ class PortTakenError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+def _callers_version(context: grpc.ServicerContext) -> str | None:
+    version = dict(context.invocation_metadata()).get(service.VERSION)
+    return None if version is None else str(version)
+
+
+def _version_error(agent: Agent, context: grpc.ServicerContext) -> VersionDiffersError:
+    """Return the refusal in the words of the caller, who will print it."""
+    callers_version = _callers_version(context) or UNSTATED_VERSION
+    return VersionDiffersError(versions={agent.node: this_build().version}, ours=callers_version)
+
+
+class _OtherVersionsHandler(grpc.GenericRpcHandler):
+    """Refuses the calls that no other handler knows, which are those to the services of other versions."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
+        return grpc.stream_unary_rpc_method_handler(self._refuse)
+
+    def _refuse(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> None:
+        # If the caller's write met the end of the call, grpc.aio would report an internal error instead.
+        next(requests, None)
+        error = _version_error(self._agent, context)
+        context.abort(grpc.StatusCode.FAILED_PRECONDITION, remote_errors.to_text(error))
+
+
 def _authenticated(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
     def answer(request: Any, context: grpc.ServicerContext) -> Any:
         try:
             caller = agent.authenticate(method.__name__, context)
+            if not service.may_call(request, _callers_version(context)):
+                raise _version_error(agent, context)
             CALLER.set(caller)
             call_name = getattr(request, "topic", method.__name__)  # `Ask` is counted by its topic
             with agent.calls.counting(call_name, caller):
@@ -72,9 +103,9 @@ def serve(agent: Agent, address: str, identity: TlsIdentity, ready: Callable[[],
     server = grpc.server(
         runtime.thread_pool(_THREADS, "call"),
         handlers=[
-            service.handler(agent, partial(_authenticated, agent), service.SERVICE),
-            service.handler(agent, partial(_authenticated, agent), service.FOR_USERS),
+            *service.handlers(agent, partial(_authenticated, agent)),
             relay_service.handler(agent.relay),
+            _OtherVersionsHandler(agent),
         ],
         options=listener_options(),
     )

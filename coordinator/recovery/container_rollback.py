@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSu
 from cw_snapshot.coordinator.cluster.loss.evidence import ask_kubernetes, marked_off
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
+from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
@@ -260,6 +261,7 @@ class ContainerRollback:
         return replace(survey, job=job_with_proofs, doubts=doubts)
 
     def require_proof(self, survey: ContainerSurvey) -> None:
+        refuse_other_versions({node: survey.errors.get(node) for node in assess(survey.job).suspects})
         survey = self.with_proofs(survey)
         unproven = assess(survey.job).unproven
         if unproven:

@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.cluster.loss.node_survey import (
 )
 from cw_snapshot.coordinator.cluster.loss.proofs import Proof, SilentNode
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, is_outdated, reconstruct_job
+from cw_snapshot.coordinator.cluster.versions import other_versions
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -154,7 +155,7 @@ class FailureDetector:
             job = self._reconstruct(answers, lease)
             off_nodes = self._nodes_off(job)
             other_hosts = list(self.cluster.nodes)  # without its record, the job may be anywhere
-        answers.raise_agent_errors(job.nodes)
+        answers.raise_agent_errors(job.nodes, other_hosts)
         lease = self._lease_of_record(job, lease)
 
         # Then gather what each source knows about the silent nodes.
@@ -232,7 +233,7 @@ class FailureDetector:
     def _read_lease(self, job: ClusterJob | None, answers: NodeSurvey) -> leases.LeaseStatus | None:
         with_witnesses = with_witnesses_of(job, self.cluster)
         # Without a majority, asking would only wait for the silent witnesses.
-        awake_witnesses = with_witnesses.witnesses.keys() & answers.awake
+        awake_witnesses = with_witnesses.witnesses.keys() & {*answers.awake, *other_versions(answers.errors)}
         has_quorum = len(awake_witnesses) >= majority(with_witnesses.witnesses)
         return leases.lease_status(self.job, with_witnesses) if has_quorum else None
 

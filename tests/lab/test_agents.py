@@ -87,7 +87,7 @@ def test_others_are_not_answered(make_lab: MakeLab) -> None:
         client(lab, "n1", identity(other, "coordinator", authority=lab)).describe()
     plain = grpc.insecure_channel(f"{lab.node('n1').address}:{agents.PORT}")
     with plain as channel, pytest.raises(grpc.RpcError):
-        service.call(channel, "Describe")(wire.DescribeRequest(), timeout=5)
+        service.call(channel, "Describe", service.SERVICE)(wire.DescribeRequest(), timeout=5)
 
 
 def test_an_agent_under_a_wrong_name(make_lab: MakeLab) -> None:

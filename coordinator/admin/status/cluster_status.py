@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.admin.status.outages import (
     JobAnswers,
     NodeCondition,
@@ -15,6 +16,7 @@ from cw_snapshot.coordinator.admin.status.outages import (
     OutageReport,
     assess_outage,
     should_run,
+    versions_of,
 )
 from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, describe_error
 from cw_snapshot.coordinator.admin.status.risk import JobLoss, JobOverview
@@ -27,6 +29,7 @@ from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 from cw_snapshot.coordinator.cluster.loss.running_trees import trees_of_whole_jobs
+from cw_snapshot.coordinator.cluster.versions import other_versions
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
@@ -38,6 +41,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.membership import Membership, NodeListing
 from cw_snapshot.errors import CwError
+from cw_snapshot.errors.versions import VersionDiffersError
 
 TreeAnswers = Mapping[int, wire.JobFacts | CwError]
 """By the number of a job's tree, what its node has said of it, or why the node has not answered."""
@@ -65,11 +69,15 @@ def survey(
     running_records = [job for job in jobs if job.id in running_jobs]
 
     # A silent node can't list its jobs, so they are taken from the records of jobs that run on other nodes.
-    silent_nodes = {name: node for name, node in nodes.items() if not node.answers}
+    silent_nodes = {name: node for name, node in nodes.items() if not (node.answers or node.other_version)}
     for job in running_records:
         for name in silent_nodes.keys() & job.nodes:
             silent_nodes[name].jobs.append(job.id)
     yield from nodes.values()
+    versions = versions_of(nodes.values())
+    if versions:
+        refusal = VersionDiffersError(versions=versions, ours=this_build().version)
+        yield f"{refusal.message} Fix: {refusal.fix}"
     if store_usable:  # otherwise the page already says that the store is unreachable
         yield from listing.problems
 
@@ -126,7 +134,14 @@ def ask_nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]
         answers |= describe_nodes("", cluster.only(listening), listening)
     jobs = {name: answer.running_jobs for name, answer in answers.items() if not isinstance(answer, CwError)}
     failed = {name: probed[name] for name in answers.keys() - jobs.keys()}
-    return _overviews(listing, cluster, jobs, failed)
+    return _with_versions(_overviews(listing, cluster, jobs, failed), other_versions(answers))
+
+
+def _with_versions(nodes: dict[str, NodeOverview], versions: Mapping[str, str]) -> dict[str, NodeOverview]:
+    for name in nodes.keys() & versions.keys():
+        nodes[name].condition = NodeCondition.OTHER_VERSION
+        nodes[name].other_version = versions[name]
+    return nodes
 
 
 def _probe_all(

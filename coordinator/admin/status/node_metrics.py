@@ -11,7 +11,7 @@ from datetime import timedelta
 from prometheus_client.core import Metric
 
 from cw_snapshot.coordinator.admin.status.cluster_status import ask_nodes
-from cw_snapshot.coordinator.admin.status.outages import NodeOverview
+from cw_snapshot.coordinator.admin.status.outages import NodeOverview, versions_of
 from cw_snapshot.coordinator.admin.status.remote_status import describe_error
 from cw_snapshot.coordinator.admin.status.slurm_fleet import note_allocations
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
@@ -58,6 +58,8 @@ class NodeMetrics:
         self._renewed_at = 0.0
         self.silent: set[str] = set()
         """The nodes whose agents have not answered in the newest round."""
+        self.other_versions: dict[str, str] = {}
+        """Those of them that have another version, each with that version."""
 
     def families(self) -> list[Metric]:
         """Return the newest metrics. Never waits for a node."""
@@ -94,6 +96,7 @@ class NodeMetrics:
         else:
             self._problem = ""
             self.silent = {node.name for node in nodes if not node.answers}
+            self.other_versions = versions_of(nodes)
             self._families = [_checked_metric(True), *_node_families(nodes)]
 
 

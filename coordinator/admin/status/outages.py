@@ -21,7 +21,7 @@ Times are seconds since 1970.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
@@ -42,6 +42,7 @@ class NodeCondition(Enum):
     SILENT = "does not answer"
     NO_AGENT = "is up, but its agent does not run"
     BAD_AGENT = "is up, but its agent hangs or rejects this machine"
+    OTHER_VERSION = "is up, but its agent has another version than this machine"
     UP = "is up"
 
     @property
@@ -68,6 +69,8 @@ class NodeOverview:
     drained: str = ""
     """Why jobs must leave it; empty if they need not."""
     slurm_jobs: list[str] = field(default_factory=list)
+    other_version: str = ""
+    """The version of its agent, if that differs from ours."""
 
     @property
     def answers(self) -> bool:
@@ -91,6 +94,11 @@ class NodeOverview:
         is_idle = not (self.jobs or self.slurm_jobs)
         is_in_service = self.answers and not self.drained
         return self.spare and is_in_service and is_idle
+
+
+def versions_of(nodes: Iterable[NodeOverview]) -> dict[str, str]:
+    """Return the nodes that have another version than ours, each with that version."""
+    return {node.name: node.other_version for node in nodes if node.other_version}
 
 
 @dataclass(slots=True)

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.cluster.agents import (
     relays_for,
 )
 from cw_snapshot.coordinator.cluster.calls.routing import CallRound, answer_or_error
+from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
@@ -103,7 +104,11 @@ def slow_nodes(cluster: Cluster, answers: Mapping[str, object]) -> list[str]:
 
 
 def answers_of(answers: Mapping[_K, _T | CwError]) -> dict[_K, _T]:
-    """Return the answers of :func:`ask_all`, or raise the first error among them."""
+    """Return the answers of :func:`ask_all`, or raise the first error among them.
+
+    :raises VersionDiffersError: before any other error, and for all such nodes at once.
+    """
+    refuse_other_versions({str(key): answer for key, answer in answers.items()})
     successes = {}
     for key, answer in answers.items():
         if isinstance(answer, CwError):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, current_trees
+from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
@@ -41,10 +42,13 @@ class NodeSurvey:
             return "runs another job" if node in self.awake else "is off"
         return "does not answer" if isinstance(error, NodeUnreachableError) else error.message
 
-    def raise_agent_errors(self, nodes: Iterable[str]) -> None:
-        """If any of `nodes` was reachable but answered the query about a job's trees with an error, as an
-        agent that is too old does, raise that error.
+    def raise_agent_errors(self, nodes: Collection[str], other_hosts: Collection[str] = ()) -> None:
+        """Raise the error of any of `nodes` that was reachable, but has refused to name the job's trees.
+
+        :param other_hosts: further nodes that may run the job. Of their errors, only another version counts.
         """
+        hosts = {*nodes, *other_hosts}
+        refuse_other_versions({node: error for node, error in self.errors.items() if node in hosts})
         for node in nodes:
             if node in self.errors and not isinstance(self.errors[node], NodeUnreachableError):
                 raise self.errors[node]

@@ -26,7 +26,7 @@ def trees_of_whole_jobs(
 ) -> dict[str, dict[int, wire.JobFacts]]:
     """Return the trees of each job that runs on all nodes of its record, by job id and tree number.
 
-    A job that is missing may run too, for example on a node whose agent is too old for this question.
+    A job that is missing may run too, for example on a node that is slow to answer.
     """
     if len(jobs) <= FEW_JOBS:
         return {}

@@ -14,6 +14,8 @@ from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 
 MOST_RESTORE_FAILURES = 2
 """How many restores may fail. More than one, since the first may have failed only because an agent died."""
+LONGEST_UPGRADE = 3600.0
+"""For so many seconds, a job waits for nodes of another version on top of its `resume_wait`."""
 _LATE_SECONDS = 60.0
 """A take may begin this late and not count as missed, as when it has waited for another job's."""
 _SENT_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)

@@ -200,12 +200,12 @@ class _Forwarder:
         if not may_begin:
             return RelayedEnd(code="UNAVAILABLE", details="no connection in time", not_begun=True)
         request = agent_service.parse_request(call.method, call.request)
-        method = agent_service.call(channel, call.method, call.service)
+        method = agent_service.call(channel, call.method, agent_service.service_for(request))
         reply = await method(request, timeout=call.timeout_seconds, metadata=_metadata(call))
         return RelayedEnd(reply=reply.SerializeToString())
 
     async def _operate(self, call: RelayedCall, outbox: asyncio.Queue[wire.ToNode | None]) -> RelayedEnd:
-        stream = agent_service.operate(self._channel(call), call.service)(metadata=_metadata(call))
+        stream = agent_service.operate(self._channel(call))(metadata=_metadata(call))
         writer_task = asyncio.create_task(agent_service.write_stream(stream, outbox))
         try:
             async for message in stream:
@@ -243,4 +243,4 @@ async def _connect_by(channel: grpc.aio.Channel, deadline: float) -> bool:
 
 
 def _metadata(call: RelayedCall) -> tuple[tuple[str, str], ...]:
-    return ((agent_service.WHO, call.who), (agent_service.OPERATION, call.operation))
+    return agent_service.metadata(call.who, call.operation)

@@ -25,11 +25,10 @@ class ToRelay(_message.Message):
     def __init__(self, challenge: _Optional[bytes] = ..., begin_by: _Optional[float] = ..., calls: _Optional[_Iterable[_Union[RelayedCall, _Mapping]]] = ..., shared: _Optional[bytes] = ..., messages: _Optional[_Iterable[_Union[RelayedMessage, _Mapping]]] = ..., closed: _Optional[_Iterable[int]] = ..., cancelled: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RelayedCall(_message.Message):
-    __slots__ = ("number", "node", "address", "service", "method", "who", "operation", "timeout_seconds", "request")
+    __slots__ = ("number", "node", "address", "method", "who", "operation", "timeout_seconds", "request")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    SERVICE_FIELD_NUMBER: _ClassVar[int]
     METHOD_FIELD_NUMBER: _ClassVar[int]
     WHO_FIELD_NUMBER: _ClassVar[int]
     OPERATION_FIELD_NUMBER: _ClassVar[int]
@@ -38,13 +37,12 @@ class RelayedCall(_message.Message):
     number: int
     node: str
     address: str
-    service: str
     method: str
     who: str
     operation: str
     timeout_seconds: float
     request: bytes
-    def __init__(self, number: _Optional[int] = ..., node: _Optional[str] = ..., address: _Optional[str] = ..., service: _Optional[str] = ..., method: _Optional[str] = ..., who: _Optional[str] = ..., operation: _Optional[str] = ..., timeout_seconds: _Optional[float] = ..., request: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., node: _Optional[str] = ..., address: _Optional[str] = ..., method: _Optional[str] = ..., who: _Optional[str] = ..., operation: _Optional[str] = ..., timeout_seconds: _Optional[float] = ..., request: _Optional[bytes] = ...) -> None: ...
 
 class RelayedMessage(_message.Message):
     __slots__ = ("numbers", "message")

@@ -8,6 +8,7 @@ from typing import Any
 
 import grpc
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.protocol.relay.relay_pb2 import FromRelay, ToRelay
 
 PATIENCE = timedelta(seconds=2)
@@ -20,7 +21,8 @@ IDLE = timedelta(minutes=1)
 """How long a coordinator keeps a relay, and so the relay's connections, without a call."""
 BATCH_BYTES = 4 << 20
 """A batch gets no further message that would make it larger. So it stays below gRPC's limit."""
-_SERVICE = "cw_snapshot.v1.Relay"
+_SERVICE = f"cw_snapshot.{this_build().version}.Relay"
+"""An agent of another version refuses to relay, and is bypassed."""
 
 
 def handler(

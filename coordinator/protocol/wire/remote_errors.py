@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from typing import NotRequired, TypedDict
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
-from cw_snapshot.errors.base import BLAME_BY_EXIT_CODE
 from cw_snapshot.errors.handling import Blame, Retry
-from cw_snapshot.legacy.error_codes import BLAME_BY_CODE, RETRY_BY_CODE
+from cw_snapshot.errors.versions import VersionDiffersError
 
 
 class ErrorJson(TypedDict):
@@ -20,8 +20,10 @@ class ErrorJson(TypedDict):
     message: str
     evidence: list[str]
     fix: str
-    retry: NotRequired[str]
-    blames: NotRequired[str]
+    retry: str
+    blames: str
+    versions: NotRequired[dict[str, str]]
+    """Only for `version-differs`: by node, the version of its agent."""
 
 
 class RemoteError(CwError):
@@ -39,30 +41,13 @@ class RemoteError(CwError):
         self.fix = document["fix"]
         self.exit_code = ExitCode(document["exit_code"])
         self.code = str(document["code"])
-        self.retry = _retry_of(document)
-        self.blames = _blame_of(document)
+        self.retry = Retry(document["retry"])
+        self.blames = Blame(document["blames"])
 
 
 def message_without_node(error: CwError) -> str:
     """Return an error's message for a line that names the node already. A `RemoteError` would repeat it."""
     return error.plain if isinstance(error, RemoteError) else error.message
-
-
-def _retry_of(document: ErrorJson) -> Retry:
-    # Older agents send no `retry`, so it is looked up by the error's code.
-    stated = document.get("retry") or RETRY_BY_CODE.get(document["code"])
-    # A newer agent may know more values.
-    return Retry(stated) if stated in list(Retry) else Retry.AFTER_FIX
-
-
-def _blame_of(document: ErrorJson) -> Blame:
-    stated = document.get("blames") or BLAME_BY_CODE.get(document["code"])
-    if stated:
-        return Blame(stated) if stated in list(Blame) else Blame.UNKNOWN
-    # BLAME_BY_CODE has every integrity error of older agents that is not about a snapshot.
-    if document["exit_code"] == ExitCode.INTEGRITY:
-        return Blame.SNAPSHOT
-    return BLAME_BY_EXIT_CODE.get(ExitCode(document["exit_code"]), Blame.UNKNOWN)
 
 
 class NewerProtocolError(CwError):
@@ -84,7 +69,7 @@ def error_document(error: BaseException) -> ErrorJson:
         error = SystemFailedError(error)
     if not isinstance(error, CwError):
         error = InternalError(what=f"{type(error).__name__}: {error}")
-    return {
+    document: ErrorJson = {
         "code": error.code,
         "exit_code": int(error.exit_code),
         "message": error.message,
@@ -93,6 +78,9 @@ def error_document(error: BaseException) -> ErrorJson:
         "retry": str(error.retry),
         "blames": str(error.blames),
     }
+    if isinstance(error, VersionDiffersError):
+        document["versions"] = error.versions
+    return document
 
 
 def to_text(error: BaseException) -> str:
@@ -105,6 +93,9 @@ def from_text(text: str, node: str) -> CwError:
     :param text: from :func:`to_text` on that node.
     """
     try:
-        return RemoteError(json.loads(text), node)
-    except (ValueError, KeyError, TypeError):
+        document: ErrorJson = json.loads(text)
+        if node in document.get("versions", ()) and document["versions"][node] != this_build().version:
+            return VersionDiffersError(versions=document["versions"], ours=this_build().version)
+        return RemoteError(document, node)
+    except (ValueError, KeyError, TypeError, AttributeError):
         return InternalError(what=f"{node} sent an error that can't be read: {text[:200]!r}")

@@ -1,6 +1,11 @@
 """The gRPC service of `agent.proto`: method names and message types, for both sides.
 
 Written by hand: code that grpcio's generator makes is bound to one version of grpcio.
+
+Invariant: an agent does nothing for a caller of another version. The name of the service holds the version,
+so a call to any other release finds no method there. Two things work across versions, under a name that
+never changes: `Describe`, which tells the version and what runs on the node, and the questions to the
+witnesses of leases. Their messages may only gain optional fields.
 """
 
 from __future__ import annotations
@@ -12,21 +17,22 @@ from typing import Any, Protocol
 
 import grpc
 
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
-FOR_USERS = "cw_snapshot.v1.AgentForUsers"
-"""The name of the agent's second gRPC service, which has the same methods, for calls on behalf of a user
-other than root. An agent that is too old to check owners does not know this name, and so does nothing.
-"""
 OPERATION = "cw-operation"
 """The key in a gRPC call's metadata that has the id of the caller's operation, for the agent's log."""
 WHO = "cw-who"
 """The key in a gRPC call's metadata whose JSON value names the user for whom the coordinator calls
 the agent.
 """
-SERVICE = "cw_snapshot.v1.Agent"
+VERSION = "cw-version"
+"""The key in a gRPC call's metadata that has the caller's version."""
+SERVICE = f"cw_snapshot.{this_build().version}.Agent"
+SERVICE_OF_ALL_VERSIONS = "cw_snapshot.v1.Agent"
+_LEASE_TOPICS = (topics.LEASE, topics.RENEWALS)
 PROTOCOL = 9
 """The version of the protocol between coordinators and agents that this release speaks. The comment at the
 top of `agent.proto` says which changes need a higher one.
@@ -52,9 +58,7 @@ QUICK_KEEPALIVE = (
     ("grpc.keepalive_timeout_ms", 500),
     ("grpc.http2.ping_timeout_ms", 500),
 )
-"""gRPC options that replace some of `KEEPALIVE`, to detect a vanished peer within a second. Only agents that
-have the method `Watch` tolerate so many pings.
-"""
+"""gRPC options that replace some of `KEEPALIVE`, to detect a vanished peer within a second."""
 WATCH_REPEAT = timedelta(seconds=10)
 """How often an agent repeats a tree's unchanged state on a call of `Watch`. That reveals an agent which
 answers pings, but hangs on its state directory.
@@ -123,10 +127,11 @@ class Servicer(Protocol):
 MethodWrapper = Callable[[Callable[[Any], Any]], Callable[[Any, grpc.ServicerContext], Any]]
 
 
-def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) -> grpc.GenericRpcHandler:
-    """Return the gRPC handler that routes calls of `service` to `servicer`.
+def handlers(servicer: Servicer, guarded: MethodWrapper) -> list[grpc.GenericRpcHandler]:
+    """Return the gRPC handlers that route calls to `servicer`.
 
-    :param guarded: wraps each unary method, to check its caller and encode its errors.
+    :param guarded: wraps each unary method, to check its caller and encode its errors. It must refuse the
+        calls that :func:`may_call` does not allow.
     """
     methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
         name: grpc.unary_unary_rpc_method_handler(
@@ -146,7 +151,34 @@ def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) 
         request_deserializer=wire.JobQuery.FromString,
         response_serializer=wire.JobFacts.SerializeToString,
     )
-    return grpc.method_handlers_generic_handler(service, methods)
+    of_all_versions = {name: methods[name] for name in ("Describe", "Ask")}
+    return [
+        grpc.method_handlers_generic_handler(SERVICE, methods),
+        grpc.method_handlers_generic_handler(SERVICE_OF_ALL_VERSIONS, of_all_versions),
+    ]
+
+
+def _is_about_lease(request: Any) -> bool:
+    return isinstance(request, wire.Question) and request.topic in _LEASE_TOPICS
+
+
+def service_for(request: Any) -> str:
+    """Return the name of the service that gets this request."""
+    crosses_versions = isinstance(request, wire.DescribeRequest) or _is_about_lease(request)
+    return SERVICE_OF_ALL_VERSIONS if crosses_versions else SERVICE
+
+
+def may_call(request: Any, callers_version: str | None) -> bool:
+    """Return whether an agent answers a unary request from a caller of that version."""
+    if callers_version == this_build().version or _is_about_lease(request):
+        return True
+    # A caller that states no version would not check ours, and would take the answer as leave to go on.
+    return callers_version is not None and isinstance(request, wire.DescribeRequest)
+
+
+def metadata(who: str, operation: str = "") -> tuple[tuple[str, str], ...]:
+    """Return the metadata of a call. See `WHO` and `OPERATION`."""
+    return ((WHO, who), (OPERATION, operation), (VERSION, this_build().version))
 
 
 def is_unary(method: str) -> bool:
@@ -173,16 +205,11 @@ def client_options(node: str, replaced: Sequence[tuple[str, int]] = ()) -> list[
     return list(options.items())
 
 
-def callers_service() -> str:
-    """Return the name of the service that this process must call."""
-    return SERVICE if caller_context.ordinary_uid() is None else FOR_USERS
-
-
-def call(channel: grpc.aio.Channel, name: str, service: str = "") -> Any:
+def call(channel: grpc.aio.Channel, name: str, service: str) -> Any:
     """Return a callable for the unary method `name` on a channel."""
     request, reply = _UNARY[name]
     return channel.unary_unary(
-        f"/{service or callers_service()}/{name}",
+        f"/{service}/{name}",
         request_serializer=request.SerializeToString,
         response_deserializer=reply.FromString,
     )
@@ -191,16 +218,16 @@ def call(channel: grpc.aio.Channel, name: str, service: str = "") -> Any:
 def watch(channel: grpc.aio.Channel) -> Any:
     """Return a callable for the streaming method `Watch` on a channel."""
     return channel.unary_stream(
-        f"/{callers_service()}/Watch",
+        f"/{SERVICE}/Watch",
         request_serializer=wire.JobQuery.SerializeToString,
         response_deserializer=wire.JobFacts.FromString,
     )
 
 
-def operate(channel: grpc.aio.Channel, service: str = "") -> Any:
+def operate(channel: grpc.aio.Channel) -> Any:
     """Return a callable for the streaming method `Operate` on a channel."""
     return channel.stream_stream(
-        f"/{service or callers_service()}/Operate",
+        f"/{SERVICE}/Operate",
         request_serializer=wire.ToNode.SerializeToString,
         response_deserializer=wire.FromNode.FromString,
     )

@@ -15,6 +15,8 @@ from cw_snapshot.coordinator.cluster.caches.recoverable import (
     RecoverySources,
     recovery_sources,
 )
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes
+from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.owners import owner_of_commit
@@ -48,6 +50,13 @@ def own_snapshots(
             owner = owners.pop() if len(owners) == 1 else ROOT
         owned = [snapshot for snapshot in sources.snapshots if owner_of_commit(snapshot.commit) == owner]
         yield replace(sources, snapshots=owned)
+
+
+def refuse_caches_of_other_versions(settings: Settings, job: str) -> None:
+    """Raise `VersionDiffersError` if one of the job's last nodes refuses to tell us what it has cached."""
+    record = ClusterJobStore.of(settings).find(job)
+    if record and settings.cluster:
+        refuse_other_versions(describe_nodes(job, Cluster.load(settings.cluster).only(record.nodes), ()))
 
 
 def resume_from_caches(

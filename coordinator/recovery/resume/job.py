@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
-from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd, StartAnew
+from cw_snapshot.coordinator.protocol.lifecycle.start import LONGEST_UPGRADE, LastEnd, StartAnew
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.accounting import record_resume
@@ -115,9 +115,17 @@ def resume_job(
 
 
 def _count_lost_save(order: ResumeOrder, settings: Settings, fallback: Commit | None) -> None:
-    """Count a cached save as missed if the job falls back to an older snapshot, or to none."""
+    """Count a cached save as missed if the job falls back to an older snapshot, or to none.
+
+    :raises VersionDiffersError: the save is not lost. Its nodes are being upgraded, and still upload it.
+    """
     interruption = order.interruption
     if not (interruption and interruption.last_end.is_cached):
         return
-    if fallback is None or fallback.created.timestamp() < interruption.ended_at:
-        interruption.count(settings, order.job, JobOutcome.NOT_SAVED, OutcomeCause.UPLOAD_LOST, "")
+    if fallback and fallback.created.timestamp() >= interruption.ended_at:
+        return
+    if runtime.time() - interruption.ended_at < LONGEST_UPGRADE:
+        from cw_snapshot.coordinator.recovery.resume import cached  # gRPC is slow to import
+
+        cached.refuse_caches_of_other_versions(settings, order.job)
+    interruption.count(settings, order.job, JobOutcome.NOT_SAVED, OutcomeCause.UPLOAD_LOST, "")

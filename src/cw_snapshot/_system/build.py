@@ -23,7 +23,7 @@ _MOST_BYTES = 16 << 20
 class Build(NamedTuple):
     version: str
     commit: str
-    """The first 12 digits, or UNKNOWN_COMMIT. Empty for an agent before 0.3.0, which does not tell it."""
+    """The first 12 digits, or UNKNOWN_COMMIT."""
 
     def __str__(self) -> str:
         return f"{self.version} (commit {self.commit})" if self.commit else self.version

@@ -7,12 +7,14 @@ services, and waits for a signal.
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from pathlib import Path
 
 import click
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.coordinator.config.settings import Settings
@@ -91,8 +93,11 @@ def agent_command(
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop_requested.set())
     from cw_snapshot.coordinator.node.jobs.watcher_start import start_missing_watchers
+    from cw_snapshot.coordinator.node.leftover_helpers import AGENT_VERSION, end_helpers_of_other_versions
     from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
 
+    os.environ[AGENT_VERSION] = this_build().version
+    end_helpers_of_other_versions(context.settings.state_dir)
     server = None
     # This is `not missing`, spelled out for the type checker.
     if node and listen and authority and certificate and key:

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.lease_witness import LeaseWitness
-from cw_snapshot.coordinator.node.topics import UnknownTopicError
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.protocol.messages import topics
@@ -48,8 +48,6 @@ class Witnesses:
         self.time = 1000.0
         self.dead: set[str] = set()
         self.without_agent: set[str] = set()
-        self.older: set[str] = set()
-        """The agents that don't know the topic `lease-renewals`."""
         self.calls: Counter[str] = Counter()
         self.trees: dict[str, wire.JobFacts] = {}
         """What a node says of its trees, if they don't run."""
@@ -59,7 +57,7 @@ class Witnesses:
         patch.setattr(lease_renewals, "now", lambda: self.time)
         patch.setattr(TlsIdentity, "client", lambda _: None)
         patch.setattr(runtime, "open_channel", lambda address, *_: Channel(address.partition(":")[0]))
-        patch.setattr(service, "call", lambda channel, name: partial(self._call, channel.node, name))
+        patch.setattr(service, "call", lambda channel, name, _: partial(self._call, channel.node, name))
         patch.setattr(runtime, "try_port", self._try_port)
         self.witnesses = {node: LeaseWitness(node, folder / node) for node in nodes}
 
@@ -72,7 +70,7 @@ class Witnesses:
         if node in self.dead | self.without_agent:
             raise NodeUnreachableError(node=node, address=node, why="it is away")
         if name == "Describe":
-            return wire.NodeFacts()
+            return wire.NodeFacts(version=this_build().version)
         if name == "Job":
             if self.on_job_call:
                 await self.on_job_call()
@@ -80,8 +78,8 @@ class Witnesses:
         question = json.loads(request.json)
         if request.topic == topics.LEASE:
             return wire.Reply(json=json.dumps(self.witnesses[node].answer(question)))
-        if node in self.older or request.topic == "running-trees":
-            raise UnknownTopicError(topic=request.topic)
+        if request.topic == topics.RUNNING_TREES:
+            return wire.Reply(json=json.dumps({"trees": []}))
         return wire.Reply(json=json.dumps({"jobs": self.witnesses[node].renewals(question["jobs"])}))
 
     def restart(self, node: str) -> None:

@@ -234,6 +234,8 @@ def _node(node: NodeOverview) -> Html:
         facts.append("its jobs run on; start `cw-snapshot agent` there")
     elif node.condition is NodeCondition.BAD_AGENT:
         facts.append("`cw-snapshot doctor` says why")
+    elif node.other_version:
+        facts.append(f"its jobs run on; it has {truncate(node.other_version, LONGEST)}")
     more = "".join(f" · {fact}" for fact in facts)
     return tag(f"p.node{tone}", tag("b", node.name), f" {node.condition.value}", tag("span.dim", more))
 

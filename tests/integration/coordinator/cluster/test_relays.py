@@ -186,7 +186,6 @@ def test_a_node_sees_the_user_and_the_caller_sees_its_refusal(scene: Scene, monk
     monkeypatch.setattr(caller_context, "ordinary_uid", lambda *_: 1000)
     assert scene.ask()["n4"].code == BusyError.code
     assert [caller["user"] for caller in scene.nodes["n4"].callers] == ["alice"]
-    assert scene.nodes["n3"].batches_in[1].calls[1].service.endswith("ForUsers")
     assert not scene.dialled
 
 

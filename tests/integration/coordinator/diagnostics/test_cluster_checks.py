@@ -23,10 +23,9 @@ from cw_snapshot.coordinator.diagnostics.cluster_checks import check_nodes
 from cw_snapshot.coordinator.diagnostics.node_checkups import NodeCheckup
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.node.server import listener_options
-from cw_snapshot.coordinator.node.topics import UnknownTopicError
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.snapshot.findings import Severity
 from tests.support.coordinator.tls import PAST, written
 from tests.support.engine import eventually
@@ -61,7 +60,7 @@ class Site:
     def serve(
         self, node: str, pair: KeyPair | None = None, trusts: KeyPair | None = None, **how: Any
     ) -> None:
-        """:param how: its `name`, `version`, `commit`, whether it is `old`, its `skew`, its `days` left."""
+        """:param how: its `name`, `version`, `commit`, its `skew`, its `days` left."""
 
         def describe(_request: Any, _context: Any) -> bytes:
             version, commit = this_build()
@@ -72,12 +71,7 @@ class Site:
             )
             return facts.SerializeToString()
 
-        def ask(request: bytes, context: grpc.ServicerContext) -> bytes:
-            if how.get("old"):
-                error = remote_errors.to_text(
-                    UnknownTopicError(topic=wire.Question.FromString(request).topic)
-                )
-                context.abort(grpc.StatusCode.FAILED_PRECONDITION, error)
+        def ask(_request: Any, _context: Any) -> bytes:
             now = time.time()
             ends = {"expires": now + how.get("days", 99) * DAY, "authority_expires": now + 99 * DAY}
             answer = {"time": now + how.get("skew", 0), "certificates": {**ends, "not_loaded": ""}, "port": 1}
@@ -86,10 +80,9 @@ class Site:
         pair = pair or self.authority.node(node)
         methods = {"Describe": describe, "Ask": ask}
         handlers = {name: grpc.unary_unary_rpc_method_handler(one) for name, one in methods.items()}
-        handler = grpc.method_handlers_generic_handler(service.SERVICE, handlers)
-        server = self.servers[node] = grpc.server(
-            ThreadPoolExecutor(2), [handler], options=listener_options()
-        )
+        names = (service.SERVICE, service.SERVICE_OF_ALL_VERSIONS)
+        services = [grpc.method_handlers_generic_handler(name, handlers) for name in names]
+        server = self.servers[node] = grpc.server(ThreadPoolExecutor(2), services, options=listener_options())
         trusted = (trusts or self.authority).certificate_pem
         credentials = grpc.ssl_server_credentials([(pair.key_pem, pair.certificate_pem)], trusted, True)
         port = server.add_secure_port(self.nodes.get(node, "127.0.0.1:0"), credentials)
@@ -153,16 +146,16 @@ def test_equal_findings_are_grouped(site: Site) -> None:
     for node in ("n2", "n3"):
         site.closed_port(node)
     for node in ("n4", "n5"):
-        site.serve(node, old=True, version="0.1.0")
+        site.serve(node, version="0.1.0")
     site.serve("n6", name="n6.example.com")
-    site.serve("n7", skew=-3600, days=3, version="9.0")
+    site.serve("n7", skew=-3600, days=3, commit="0123456789ab")
     site.serve("n8", site.authority.node("n1"))
     assert [(code, severity, evidence.partition(":")[0]) for code, severity, evidence in site.problems()] == [
         ("agents", "REFUSAL", "n[2-3]"),
         ("agents", "REFUSAL", "n6"),
         ("certificates", "REFUSAL", "n8"),
         ("certificates", "WARNING", "n7"),
-        ("versions", "WARNING", "n[4-5]"),
+        ("versions", "REFUSAL", "n[4-5]"),
         ("versions", "WARNING", "n7"),
         ("clocks", "WARNING", "n7"),
     ]
@@ -172,15 +165,7 @@ def test_another_build_of_this_version_is_named(site: Site) -> None:
     version = this_build().version
     site.serve("n1")
     site.serve("n2", commit="0123456789ab")
-    site.serve("n3", commit="")
-    assert site.problems() == [
-        (
-            "versions",
-            "WARNING",
-            f"n2: {version} (commit 0123456789ab); "
-            f"n3: {version} is installed, but the agent still runs a release before 0.3.0",
-        )
-    ]
+    assert site.problems() == [("versions", "WARNING", f"n2: {version} (commit 0123456789ab)")]
 
 
 def test_a_node_out_of_service_may_be_silent(site: Site) -> None:

@@ -25,7 +25,7 @@ def kept():
 def cluster(kept, monkeypatch):
     monkeypatch.setattr(TlsIdentity, "client", lambda _: None)
     monkeypatch.setattr(runtime, "open_channel", lambda *_: Mock(close=AsyncMock(), answer=AsyncMock()))
-    monkeypatch.setattr(service, "call", lambda channel, _: channel.answer)
+    monkeypatch.setattr(service, "call", lambda channel, *_: channel.answer)
     return kept.serving(Cluster({"n1": "n1:1", "n2": "n2:1"}, TlsIdentity(Path(), Path(), Path())))
 
 

@@ -15,11 +15,9 @@ from cw_snapshot.snapshot.findings import Severity
 from tests.support.coordinator.witnesses import Witnesses
 
 
-@pytest.fixture(params=["", "n1 n2 n3 n4 n5"], ids=["today's agents", "older agents"])
-def site(request, tmp_path, monkeypatch):
-    site = Witnesses(tmp_path, monkeypatch)
-    site.older = set(request.param.split())
-    return site
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    return Witnesses(tmp_path, monkeypatch)
 
 
 def health_of(site, job):

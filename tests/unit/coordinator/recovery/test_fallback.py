@@ -4,6 +4,7 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.coordinator.recovery.fallback import RECOVERY, RESUME, RESUME_FROM_CACHES, restore_newest
+from tests.support.all_errors import all_errors
 
 ALL_RULES = (RECOVERY, RESUME, RESUME_FROM_CACHES)
 
@@ -16,7 +17,8 @@ def tries(rules, code, exit_code, **hooks):
         tried.append(snapshot)
         if snapshot == "new":
             document = {"code": code, "exit_code": exit_code, "message": "", "evidence": [], "fix": ""}
-            raise RemoteError(document, "n1")
+            kind = next(kind for kind in all_errors() if kind.code == code)
+            raise RemoteError(document | {"retry": kind.retry, "blames": kind.blames}, "n1")
 
     try:
         restore_newest(["new", "old"], restore, rules, on_passing_over=lambda *_: None, **hooks)
@@ -34,7 +36,7 @@ def tries(rules, code, exit_code, **hooks):
         ("restore-unsure", 4),
         ("nodes-may-run-job", 3),
         ("store-unreachable", 8),
-        ("limit", 3),
+        ("version-differs", 3),
     ],
 )
 def test_no_work_is_given_up_for_what_is_not_the_snapshots_fault(rules, code, exit_code):

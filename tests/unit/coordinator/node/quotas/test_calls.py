@@ -60,7 +60,7 @@ def test_stops_with_a_long_grace_do_not_silence_a_node(
 
         def call(name: str, request: bytes, who: object) -> bytes:
             method = channel.unary_unary(f"/{service.SERVICE}/{name}")
-            return bytes(method(request, timeout=PATIENCE, metadata=((service.WHO, json.dumps(who)),)))
+            return bytes(method(request, timeout=PATIENCE, metadata=service.metadata(json.dumps(who))))
 
         slow = wire.EndRequest(grace_seconds=60).SerializeToString()
         try:
