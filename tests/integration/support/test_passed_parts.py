@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).parents[3]
-COMMIT = "git add -A && git -c user.name=a -c user.email=a@b commit -qm change"
+COMMIT = "git add -A && git commit -qm change"
 
 
 @pytest.fixture
@@ -20,6 +20,7 @@ def shell(tmp_path):
         )
 
     run("git init -q && mkdir scripts tests && touch source tests/passed.txt")
+    run("git config user.name a && git config user.email a@b")
     shutil.copy(PROJECT / "scripts/passed-parts", tmp_path / "scripts")
     run(f"echo 'echo main soak' >scripts/test && chmod +x scripts/test && {COMMIT}").check_returncode()
     return run
@@ -34,7 +35,7 @@ def test_a_pass_counts_until_a_file_changes(shell):
     assert check.stdout.startswith("main: last passed on") and "soak" not in check.stdout
 
 
-def test_a_pass_is_carried_over_to_one_commit_and_the_record_says_why(shell, tmp_path):
+def test_a_pass_is_carried_over_to_one_commit_and_the_commit_says_why(shell, tmp_path):
     passed_on = shell("git rev-parse --short=12 HEAD").stdout.strip()
     shell(f"scripts/passed-parts main true && scripts/passed-parts soak true && echo new >source && {COMMIT}")
     carried_to = shell("git rev-parse --short=12 HEAD").stdout.strip()
@@ -43,8 +44,10 @@ def test_a_pass_is_carried_over_to_one_commit_and_the_record_says_why(shell, tmp
 
     assert check.stdout == f"main: last passed on {passed_on}, which has other files\n"
     soak = (tmp_path / "tests/passed.txt").read_text().splitlines()[-1]
-    assert soak.split()[:2] == ["soak", passed_on]
-    assert soak.endswith(f"carried to {carried_to} because only a & help text changed")
+    assert soak.split()[:2] == ["soak", carried_to] and len(soak.split()) == 3
+    message = shell("git log -1 --format=%B -- tests/passed.txt").stdout
+    assert "only a & help text changed" in message and f"soak: from {passed_on}" in message
+    assert shell("git status --porcelain").stdout == ""
     assert "soak: last passed" in shell(f"echo newer >source && {COMMIT} && scripts/passed-parts").stdout
 
 
@@ -56,11 +59,11 @@ def test_a_pass_is_carried_over_to_one_commit_and_the_record_says_why(shell, tmp
         ("echo more >source; scripts/passed-parts --carry 'a comment changed' main", "commit your changes"),
     ],
 )
-def test_carrying_over_needs_a_pass_a_reason_and_a_commit(shell, tmp_path, line, cause):
+def test_carrying_over_needs_a_pass_a_reason_and_a_commit(shell, line, cause):
     shell(f"scripts/passed-parts main true && echo new >source && {COMMIT}").check_returncode()
     refused = shell(line)
     assert refused.returncode == 2 and cause in refused.stderr
-    assert "carried" not in (tmp_path / "tests/passed.txt").read_text()
+    assert "main: last passed" in shell("scripts/passed-parts").stdout
 
 
 @pytest.mark.parametrize(
