@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.release import RELEASES
+from tests.release import NEWEST, RELEASES
 from tests.release.installation import build_release
 from tests.support.shared import shared
 
@@ -45,4 +45,4 @@ def fifth(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @shared
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The newest release, from which a site upgrades to this checkout."""
-    return build_release(tmp_path_factory.mktemp("previous"), RELEASES[-1].commit)
+    return build_release(tmp_path_factory.mktemp("previous"), NEWEST.commit)

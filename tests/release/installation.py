@@ -77,10 +77,15 @@ class Command:
         self("repo init")
 
     @contextmanager
-    def lab(self, *options: str, nodes: int = 2) -> Iterator[labs.Lab]:
-        """Nodes whose agents are of this version."""
+    def lab(self, *options: str, nodes: int = 2, counted_by: str = "--node-count") -> Iterator[labs.Lab]:
+        """Nodes whose agents are of this version.
+
+        :param counted_by: `--nodes` for a release of 0.1.0.
+        """
         name = f"test{os.getpid()}"
-        self("lab up", "--lab", name, "--nodes", str(nodes), "--nics", "1", *options)
+        self(
+            "lab up", "--lab", name, counted_by, str(nodes), counted_by.replace("node", "nic"), "1", *options
+        )
         try:
             self.engine.environment["CW_SNAPSHOT_CLUSTER"] = str(labs.find(name).cluster_file)
             yield labs.find(name)

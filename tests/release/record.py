@@ -1,9 +1,13 @@
-"""Writes golden/COMMIT by running that release: `.venv/bin/python -m tests.release.record COMMIT`, as root.
+"""Records the newest release by running it: `.venv/bin/python -m tests.release.record [PART...]`, as root.
 
-Run it for a new release. After extending a part, name it behind COMMIT, and the others stay as they are.
+What it stores goes into golden/COMMIT, and what it offers replaces the files in offered/.
+After extending a part, name it, and the others stay as they are.
 The parts `chart` and `pods` need `scripts/kubernetes --install` first, and `slurm`
 needs `scripts/setup-slurm`.
-Never edit the golden files to make a test pass.
+Never edit these files to make a test pass.
+
+Programs that stand in for the product's insides are run from the release's own tests, since they fit only
+the code of their commit.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.release import RELEASES, STAND_IN, Release, chart, scenario, store
+from tests.release import NEWEST, OFFERED, STAND_IN, chart, saves, scenario, store
 from tests.release.installation import (
     TODAY,
     Command,
@@ -36,9 +40,11 @@ from tests.support.engine import Engine
 from tests.support.etcd import EmptyEtcd, running_etcd
 from tests.support.kubernetes.cluster import PROGRAMS
 
+STORED = NEWEST.folder
 
-def write(release: Release, name: str, document: Any) -> None:
-    (release.folder / f"{name}.json").write_text(json.dumps(document, indent=1, sort_keys=True) + "\n")
+
+def write(folder: Path, name: str, document: Any) -> None:
+    (folder / f"{name}.json").write_text(json.dumps(document, indent=1, sort_keys=True) + "\n")
 
 
 def anonymous(text: str, engine: Engine) -> str:
@@ -49,11 +55,11 @@ def anonymous(text: str, engine: Engine) -> str:
     return re.sub(r'/[^" ]*/test\d+/', f"{STAND_IN}/lab/", text)
 
 
-def keep_state(release: Release, engine: Engine) -> None:
+def keep_state(engine: Engine) -> None:
     """Add a state folder to the golden one."""
     patterns = ("**/*.json*", "**/output.log", "running/**/*")
     for path in filter(Path.is_file, (path for one in patterns for path in engine.state.glob(one))):
-        copy = release.folder / "state" / path.relative_to(engine.state)
+        copy = STORED / "state" / path.relative_to(engine.state)
         copy.parent.mkdir(parents=True, exist_ok=True)
         copy.write_text(anonymous(path.read_text(), engine))
 
@@ -61,13 +67,10 @@ def keep_state(release: Release, engine: Engine) -> None:
 class Recording:
     """Runs a release that `build_release` has left in `source`. `PARTS` lists what it can record."""
 
-    def __init__(self, release: Release, source: Path, stack: ExitStack) -> None:
-        self.release = release
+    def __init__(self, source: Path, stack: ExitStack) -> None:
         self._source = source
         self._stack = stack
         self._python = Installation(self._folder(), source).python
-        for name in release.dependencies:
-            output_of(self._python, "-m", "pip", "install", name)
 
     def _folder(self) -> Path:
         return Path(self._stack.enter_context(tempfile.TemporaryDirectory()))
@@ -81,23 +84,22 @@ class Recording:
 
     def surface(self) -> None:
         for name, part in surface_of(self._python).items():
-            if name not in ("words", *self.release.lacks):
-                write(self.release, name, part)
+            if name != "words":
+                write(OFFERED, name, part)
 
     def metrics(self) -> None:
-        write(self.release, "metrics", scenario.metric_facts(self._python))
+        write(OFFERED, "metrics", scenario.metric_facts(self._python, self._source))
 
     def chart(self) -> None:
-        write(self.release, "chart", chart.value_facts(self._source))
-        write(self.release, "chart-effects", chart.value_effects(PROGRAMS / "helm", self._source))
+        write(OFFERED, "chart", chart.value_facts(self._source))
+        write(OFFERED, "chart-effects", chart.value_effects(PROGRAMS / "helm", self._source))
 
     def documents(self) -> None:
-        release = self.release
         self._emptied("state")
         for table in (scenario.ON_ONE_MACHINE, scenario.IN_A_LAB):
-            keep_state(release, self._run_scenarios(table).engine)
-        write(release, "state-as-read", scenario.read_golden_state(self._fresh(), release))
-        write(release, "config-as-read", scenario.settings_of_a_take(self._fresh()))
+            keep_state(self._run_scenarios(table).engine)
+        write(STORED, "state-as-read", scenario.read_golden_state(self._fresh(), NEWEST))
+        write(STORED, "config-as-read", scenario.settings_of_a_take(self._fresh()))
 
     def diagnostics(self) -> None:
         self._run_scenarios(scenario.SLOW)
@@ -106,7 +108,7 @@ class Recording:
         folder = self._emptied("tensors")
         cw = self._fresh()
         cw("repo init", "--repo", folder / "repository")
-        write(self.release, "torch", json.loads(program_output(self._python, "training", "write", folder)))
+        write(OFFERED, "torch", json.loads(program_output(self._python, "training", "write", folder)))
         program_output(self._python, "training", "read", shutil.copytree(folder, self._folder() / "copy"))
 
     def trainers(self) -> None:
@@ -118,13 +120,24 @@ class Recording:
     def repository(self) -> None:
         """Follows `tensors`."""
         self._take_snapshots("repository", "--history")
-        write(self.release, "repositories-as-read", scenario.read_repositories(self._fresh(), self.release))
+        write(STORED, "repositories-as-read", scenario.read_repositories(self._fresh(), NEWEST))
 
     def large(self) -> None:
         self._take_snapshots("large", "--history", "--large")
 
     def upgraded(self) -> None:
         self._take_snapshots("upgraded", "--history", "--upgrade")
+
+    def files(self) -> None:
+        self._emptied("files").mkdir()
+        self._take_snapshots("files/temporary", "--temporary")
+        self._take_snapshots("files/pod", "--container", "--at-rest", "--volume")
+
+    def saves(self) -> None:
+        saves.record(self._python, self._source, self._emptied("saves"))
+
+    def outcomes(self) -> None:
+        write(STORED, "outcomes", json.loads(program_output(self._python, "outcomes", self._folder())))
 
     def slurm(self) -> None:
         self._run_scheduler("slurm")
@@ -137,7 +150,7 @@ class Recording:
         folder = self._emptied(name)
         folder.mkdir()
         output_of(self._python, "-m", f"tests.release.schedulers.{name}_run", folder, self._source)
-        output_of(self._python, "-m", f"tests.release.schedulers.{name}_answers", folder)
+        output_of(self._python, "-m", f"tests.release.schedulers.{name}_answers", folder, cwd=self._source)
 
     def _take_snapshots(self, name: str, *options: str) -> None:
         output_of(self._python, "-m", "tests.root.golden.make", self._emptied(name), *options)
@@ -145,44 +158,45 @@ class Recording:
     def store(self) -> None:
         cw = self._fresh()
         values = {key: anonymous(value, cw.engine) for key, value in sorted(store.fill(cw).items())}
-        write(self.release, "etcd", values)
-        config_maps = program_output(self._python, "config_maps", input=json.dumps(store.documents(values)))
-        write(self.release, "config-maps", json.loads(config_maps))
+        write(STORED, "etcd", values)
+        program = self._source / "tests/release/config_maps.py"
+        config_maps = output_of(self._python, "-I", program, input=json.dumps(store.documents(values)))
+        write(STORED, "config-maps", json.loads(config_maps))
         with running_etcd(self._folder()) as server:
             as_read = store.read(self._fresh(), EmptyEtcd.on(server, self._folder()), values)
-        write(self.release, "etcd-as-read", as_read)
+        write(STORED, "etcd-as-read", as_read)
 
     def _emptied(self, name: str) -> Path:
-        shutil.rmtree(self.release.folder / name, ignore_errors=True)
-        return self.release.folder / name
+        shutil.rmtree(STORED / name, ignore_errors=True)
+        return STORED / name
 
     def _run_scenarios(self, table: dict[str, Any]) -> Command:
         cw = self._fresh()
         with nullcontext() if table is scenario.ON_ONE_MACHINE else cw.lab(nodes=3):
-            for name in filter(self.release.scenarios.__contains__, table):
-                shapes = {step: sorted(set(scenario.shape(one))) for step, one in table[name](cw).items()}
-                write(self.release, name, shapes)
+            for name, run in table.items():
+                shapes = {step: sorted(set(scenario.shape(document))) for step, document in run(cw).items()}
+                write(OFFERED, name, shapes)
         return cw
 
 
 PARTS = ("surface", "metrics", "chart", "documents", "diagnostics", "tensors", "repository", "store")
-PARTS += ("trainers", "large", "upgraded", "slurm", "pods")
+PARTS += ("trainers", "large", "upgraded", "files", "saves", "outcomes", "slurm", "pods")
 
 
-def record(release: Release, parts: Sequence[str]) -> None:
+def record(parts: Sequence[str]) -> None:
     with ExitStack() as stack:
         source = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        recording = Recording(release, build_release(source, release.commit, whole=True), stack)
-        assert version_of(source) == release.version
+        recording = Recording(build_release(source, NEWEST.commit, whole=True), stack)
+        assert version_of(source) == NEWEST.version
         # A job's record keeps the paths that its variables mention, and those would be this machine's.
         stack.enter_context(
             mock.patch.dict(os.environ, {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}, clear=True)
         )
-        release.folder.mkdir(exist_ok=True)
+        for folder in (STORED, OFFERED):
+            folder.mkdir(exist_ok=True)
         for part in parts:
-            if part not in release.lacks:
-                getattr(recording, part)()
+            getattr(recording, part)()
 
 
 if __name__ == "__main__":
-    record({release.commit: release for release in RELEASES}[sys.argv[1]], sys.argv[2:] or PARTS)
+    record(sys.argv[1:] or PARTS)

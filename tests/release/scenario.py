@@ -14,7 +14,7 @@ from typing import Any
 
 from cw_snapshot.lab import agents, labs
 from tests.release import GOLDEN, STAND_IN, Release
-from tests.release.installation import TODAY, Command, program_output
+from tests.release.installation import Command, output_of
 from tests.support.engine import eventually
 
 NODES = ("--nodes", "n1,n2")
@@ -101,7 +101,7 @@ def maintenance(cw: Command) -> dict[str, Any]:
         "repo init": cw("repo init --encrypt", *encrypted),
         "repo key add": cw("repo key add", *encrypted, "--new-key-file", folder / "new-key"),
         "repo key list": cw("repo key list", *encrypted),
-        "repo copy": cw("repo copy", latest, "--to", folder / "encrypted", "--to-key-file", folder / "key"),
+        "repo copy": cw("repo copy", latest, "--to-repo", encrypted[1], "--to-key-file", folder / "key"),
         "repo diff": cw("repo diff", first, latest),
         "repo export": cw("repo export", latest, folder / "export"),
         "repo stats": cw("repo stats"),
@@ -112,7 +112,6 @@ def maintenance(cw: Command) -> dict[str, Any]:
         "resume-or-run": cw("resume-or-run --detach", "--job-id", "local", "--", "sleep", "3600"),
         "gpu-back": cw("gpu-back", "local"),
         "completion": cw("completion", "bash"),
-        "links --plugin": cw("links --plugin"),
         "setup-criu": cw("setup-criu"),
     }
     found["repo key remove"] = cw("repo key remove", *encrypted, found["repo key add"]["id"])
@@ -151,7 +150,6 @@ def network(cw: Command) -> dict[str, Any]:
         "network audit": _blank(cw("network audit --within 1m", *nics, exits=None), keep=("schema",)),
         "network disable": cw("network disable eth0 --node n3"),
         "network enable": cw("network enable eth0 --node n3"),
-        "lab reconnect": cw("lab reconnect", "n1", "eth0"),
         "status-page": cw("status-page", "--output", page),
         "goodput": cw("goodput --example hourly"),
     }
@@ -167,8 +165,7 @@ def failures(cw: Command) -> dict[str, Any]:
     found = {"lab drain": cw("lab drain", "n1"), "policy check": cw("policy check", policy)}
     with cw.running("policy run", policy, "--metrics-file", metrics):
         wanted = ("cw_snapshot_phase_seconds{", "cw_snapshot_sick_node{", "cw_snapshot_straggler{")
-        if cw.python == TODAY:  # older releases lack these, and the recording of a later one may have them
-            wanted += ("cannot_heal{", "witness_margin{", "certificate_expiry_timestamp_seconds{")
+        wanted += ("cannot_heal{", "witness_margin{", "certificate_expiry_timestamp_seconds{")
         eventually("all metrics", lambda: metrics.exists() and all(map(metrics.read_text().count, wanted)))
         found["metrics"] = metric_names(metrics.read_text())
         eventually("the hook has run", event.exists)
@@ -181,11 +178,11 @@ def failures(cw: Command) -> dict[str, Any]:
         "links": cw("links", "healed"),
         "migrate --plan": cw("migrate --plan --from n1 --to n3 --max-pause 60s", "healed"),
         "migrate": cw("migrate --from n1 --to n3 --max-pause 60s", "healed"),
-        "migrate --settle": cw("migrate --settle", "healed"),
+        "settle": cw("settle", "healed"),
         "lab revive": cw("lab revive", "n1"),
         "lab kill": cw("lab kill", "n3"),
-        "recover --plan": cw("recover --plan --to n1", "healed"),
-        "recover": cw("recover --to n1", "healed"),
+        "recover --plan": cw("recover --plan --spares n1", "healed"),
+        "recover": cw("recover --spares n1", "healed"),
     }
     found |= state_files(cw.engine.state) | state_files(
         agents.node_folder(lab.folder, lab.node("n2")), "node"
@@ -205,14 +202,10 @@ def diagnostics(cw: Command) -> dict[str, Any]:
         | {"exit_code": type(doctor["exit_code"])(), "finding": _blank(doctor["findings"][0])},
         "drill": cw("drill --for 1s", "latest:drilled"),
         "report": cw("report", "latest:drilled", "--output", folder / "report.tar.gz"),
-        "report --html": cw("report --html", "--output", folder / "page.html"),
-        "goodput": cw("policy explain --goodput --example hourly"),
-        "goodput inputs": cw("policy explain --goodput --print-inputs"),
-        "links --test": _blank(cw("links --test --nics eth0", *NODES, exits=None), keep=("schema", "paths")),
-        "lab up": cw("lab up", "--lab", lab.plan.name, "--nodes", "3", "--nics", "1"),
+        "lab up": cw("lab up", "--lab", lab.plan.name, "--node-count", "3", "--nic-count", "1"),
         "lab status": cw("lab status", "--lab", lab.plan.name),
         "lab cut": cw("lab cut", "n1", "eth0"),
-        "lab mend": cw("lab mend", "n1", "eth0"),
+        "lab reconnect": cw("lab reconnect", "n1", "eth0"),
     }
     cw("run", "--job-id", "aborted", *NODES, "--", "sleep", "3600")
     agent = agents.agent_pid(lab.folder, lab.node("n2"))
@@ -241,9 +234,9 @@ def metric_names(text: str) -> dict[str, Any]:
     return found
 
 
-def metric_facts(python: Path) -> dict[str, list[str]]:
-    """The type and labels of every metric that this interpreter's policy runner can export."""
-    found = metric_names(program_output(python, "metrics"))
+def metric_facts(python: Path, project: Path) -> dict[str, list[str]]:
+    """The type and labels of every metric that the policy runner of this interpreter and checkout exports."""
+    found = metric_names(output_of(python, "-I", project / "tests/release/metrics.py"))
     return {name: [about.pop("kind"), *sorted(about)] for name, about in found.items()}
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ast
 import dataclasses
 import enum
-import importlib.util
+import importlib
 import inspect
 import json
 import pkgutil
@@ -26,7 +26,8 @@ from cw_snapshot.cli.main import main
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.native import native_dir
 
-_FOR_DEVELOPERS = ("cw_snapshot.coordinator.policy.schema",)
+_INSIDE_A_TRAINING = ("same_step", "tensors", "torch")
+"""These need torch. `training.py` lists their API."""
 _INTERNAL = {"from_json", "in_cluster", "local", "log_begin", "node_facts", "node_times", "paused_at"}
 _INTERNAL |= {"phase_ends", "warn"}
 """Members of public classes that docs/reference/python.md does not promise."""
@@ -64,15 +65,13 @@ def commands(context: click.Context) -> Iterator[tuple[str, list[str]]]:
 
 
 def modules() -> Iterator[ModuleType]:
-    for part in ("cli", "coordinator", "errors", "lab", "legacy", "snapshot", "storage"):
-        if part == "legacy" and not importlib.util.find_spec("cw_snapshot.legacy"):  # an older release
+    for part in pkgutil.iter_modules(cw_snapshot.__path__):
+        if part.name in _INSIDE_A_TRAINING:
             continue
-        yield (package := importlib.import_module(f"cw_snapshot.{part}"))
-        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        yield (package := importlib.import_module(f"cw_snapshot.{part.name}"))
+        for module in pkgutil.walk_packages(getattr(package, "__path__", ()), f"{package.__name__}."):
             if not module.name.endswith("__main__"):
                 yield importlib.import_module(module.name)
-    if hasattr(cw_snapshot, "__all__"):
-        yield from map(importlib.import_module, ("cw_snapshot._calls", "cw_snapshot._child"))
 
 
 def errors(classes: set[Any]) -> dict[str, list[int]]:
@@ -149,20 +148,6 @@ def api_facts(public: Any) -> Iterator[str]:
         yield from (f"has {name}" for name in names if not name.startswith("_"))
 
 
-def programs(sources: dict[str, str]) -> Iterator[str]:
-    """What running agents, policy runners, API callers and installed scripts start by its path."""
-    for name, source in sources.items():
-        if '\nif __name__ == "__main__":' in source and name not in _FOR_DEVELOPERS:
-            yield name
-    old_folder = "cw_snapshot.coordinator.page_workers"
-    if old_folder in sources and f"{old_folder}.main" not in sources:  # a module that stands for the folder
-        yield importlib.util.find_spec(f"{old_folder}.main").name
-    if importlib.util.find_spec("cw_snapshot.cli.__main__"):
-        yield "cw_snapshot.cli"
-    if "\ndef main(" in sources.get("cw_snapshot.cli.entry", ""):
-        yield "cw_snapshot.cli.entry:main"
-
-
 def plugins() -> dict[str, list[str]]:
     """The versions of NCCL's interfaces that each plugin exports."""
     found = {}
@@ -176,15 +161,13 @@ def surface() -> dict[str, Any]:
     found = list(modules())
     classes = {member for module in found for member in vars(module).values() if isinstance(member, type)}
     sources = {module.__name__: Path(module.__file__ or "").read_text() for module in found}
-    public = getattr(cw_snapshot, "__all__", ())
     return {
         "commands": dict(commands(click.Context(main, info_name="cw-snapshot", **main.context_settings))),
         "errors": errors(classes),
         "findings": sorted({code for source in sources.values() for code in finding_codes(source)}),
         "settings": sorted(settings(classes)),
         "policy-file": sorted(set(policy_file(classes))),
-        "api": {name: sorted(api_facts(getattr(cw_snapshot, name))) for name in public},
-        "programs": sorted(programs(sources)),
+        "api": {name: sorted(api_facts(getattr(cw_snapshot, name))) for name in cw_snapshot.__all__},
         "native": sorted(path.name for path in native_dir().iterdir()),
         "plugins": plugins(),
         "words": sorted(set(re.findall(r'"([a-z][a-z0-9-]*)"', "".join(sources.values())))),

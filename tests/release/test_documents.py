@@ -1,4 +1,4 @@
-"""JSON documents only gain fields, and each release's state folder and settings file keep their meaning."""
+"""JSON loses no key without an upgrade step, and old state folders and settings keep their meaning."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.release import RELEASES, Release, scenario
+from tests.release import RELEASES, Release, offered, scenario
 from tests.release.installation import TODAY, Command
 from tests.support.engine import Engine
-from tests.support.release.documents import leaves
+from tests.support.release.losses import assert_announced, lost_shapes, lost_values
 
 pytestmark = pytest.mark.root
 
@@ -22,15 +22,14 @@ def cw(engine: Engine) -> Command:
 
 
 def run_and_compare(cw: Command, scenarios: Mapping[str, Callable[[Command], Any]]) -> dict[str, Any]:
-    """Run each scenario once, and hold it to every release. Returns the documents by scenario."""
-    documents, lost = {name: run(cw) for name, run in scenarios.items()}, []
-    for release in RELEASES:
-        for name in filter(documents.__contains__, release.scenarios):
-            for step, facts in release.golden(name).items():
-                today = set(scenario.shape(documents[name].get(step)))
-                today |= {fact.replace(": integer", ": number") for fact in today}
-                lost += [f"{release}, {name}, {step}: {fact}" for fact in facts if fact not in today]
-    assert not lost, "\n".join(lost)
+    """Run each scenario once, and hold it to the newest release. Returns the documents by scenario."""
+    documents = {name: run(cw) for name, run in scenarios.items()}
+    assert_announced(
+        loss
+        for name, today in documents.items()
+        for step, then in offered(name).items()
+        for loss in lost_shapes(step, then, set(scenario.shape(today.get(step))))
+    )
     return documents
 
 
@@ -72,7 +71,7 @@ def test_documents_of_diagnostics(cw: Command) -> None:
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_a_state_folder_of_a_release(cw: Command, release: Release) -> None:
     then = release.golden("state-as-read")
-    assert not set(leaves(then)) - set(leaves(scenario.read_golden_state(cw, release)))
+    assert_announced(lost_values(then, scenario.read_golden_state(cw, release)), release)
     (job,) = then["ps"]["jobs"]
     assert cw("run", "--job-id", "local", "--", "sleep", "3600")["incarnation"] == job["incarnation"] + 1
     cw("take", "local")  # predicts from the old records
@@ -80,4 +79,5 @@ def test_a_state_folder_of_a_release(cw: Command, release: Release) -> None:
 
 def test_a_settings_file_of_the_releases(cw: Command) -> None:
     today = scenario.settings_of_a_take(cw)
-    assert all(today.items() >= release.golden("config-as-read").items() for release in RELEASES)
+    for release in RELEASES:
+        assert_announced(lost_values(release.golden("config-as-read"), today), release)

@@ -1,4 +1,4 @@
-"""Today's policy runner heals a cluster whose agents and records are those of an earlier release."""
+"""Today's policy runner heals a job that an earlier release has started, by that release's records."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.release.scenario import NODES
 from tests.support.engine import Engine
 from tests.support.lab.cluster import Cluster
 from tests.support.lab.healing import Runner
-from tests.support.release.upgrade import COUNTER, assert_counts_on
+from tests.support.release.upgrade import COUNTER, assert_counts_on, restart_agent
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 
@@ -20,7 +20,7 @@ _PATIENT = ("--max-pause", "60s")
 _LEASE = "10s"
 
 
-@pytest.fixture(params=["fourth", "fifth"])
+@pytest.fixture(params=["fourth", "previous"])
 def released(engine: Engine, lasting: Path, request: pytest.FixtureRequest) -> Command:
     engine.environment["PATH"] += f":{TODAY.parent}"  # for etcd
     return Command(Installation(lasting, request.getfixturevalue(request.param)).python, engine)
@@ -53,6 +53,8 @@ def test_a_running_job_is_healed_and_stopped_jobs_stay_down(
     released("run", "--job-id", "train", "--lease", _LEASE, *NODES, "--", *COUNTER)
     assert_counts_on(cluster.engine, 2)
     released("take", "train", *_PATIENT)
+    for node in ("n1", "n2", "n3"):
+        restart_agent(cluster.lab, node)
     runner.start("on_node_loss: recover", f"recover: {{lease: {_LEASE}}}")
     runner.says("watching n1, n2")
 
@@ -60,7 +62,7 @@ def test_a_running_job_is_healed_and_stopped_jobs_stay_down(
     runner.says("recovered from the durable snapshot")
     runner.says("(healed")
     assert_counts_on(cluster.engine, 2)
-    jobs = {job["id"]: job for job in released("ps --all")["cluster_jobs"]}
+    jobs = {job["id"]: job for job in Command(TODAY, cluster.engine)("ps --all")["cluster_jobs"]}
     assert {name: job["incarnation"] for name, job in jobs.items()} == {"train": 1, "stopped": 0, "taken": 0}
     assert (jobs["train"]["state"], jobs["train"]["nodes"]) == ("running", ["n1", "n3"])
     assert jobs["train"]["lease"] == 10

@@ -1,4 +1,4 @@
-"""Jobs with NCCL that an earlier release has started, under its agents and today's."""
+"""Jobs with NCCL that an earlier release has started or taken."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.lab import network
 from tests.release.installation import Command, Installation, build_release
 from tests.support import real_nccl
 from tests.support.engine import Engine
 from tests.support.fake_nccl.harness import JOB, NcclJob, nccl_job
-from tests.support.release.upgrade import restart_agent
 from tests.support.shared import shared
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -49,27 +47,6 @@ def test_one_that_would_lose_its_plugin_is_refused(job: NcclJob) -> None:
     job.start("dp", 1)
     job.take_fails(3, "unloads its net plugin")
     job.trains()
-
-
-@pytest.mark.lab
-def test_a_rolling_upgrade(job: NcclJob, before: Command) -> None:
-    with before.lab() as lab:
-        job.logs = lab.folder / "nodes"
-        job.start("1f1b", 1, "n1,n2")
-        restart_agent(lab, "n1")
-        before("take", JOB, "--gpu")
-        job.trains()
-        report = job.take()
-        assert "not tested on all nodes" in str(report["notes"])
-        assert "older libcwnccl.so" in str(report["findings"])
-
-        restart_agent(lab, "n2")
-        network.cut(lab.plan, lab.node("n2"), "eth0", silent=True)
-        job.take_fails(3, "n1 does not reach n2", "too old")
-        network.repair(lab.plan, lab.node("n2"), "eth0")
-        job.trains()
-        assert not job.take()["notes"]
-        job.ends_well()
 
 
 @real_nccl.needed

@@ -5,8 +5,10 @@ schedulers/__init__.py describes the golden files.
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -14,18 +16,32 @@ import msgspec
 import pytest
 
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_tree
+from cw_snapshot.coordinator.policy.fleet.record_copies import newest_copy
+from cw_snapshot.coordinator.policy.fleet.unsaved_rate import read_rate
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.commands import digest_of_variables
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
+from cw_snapshot.coordinator.records.outcome_totals import fold_outcomes, read_totals
+from cw_snapshot.coordinator.records.protection_switch import read_switch
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.saves import SaveReport
+from cw_snapshot.coordinator.records.slurm.step_reports import StepReport
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.records.store.typed import get_as
+from cw_snapshot.coordinator.records.store_check import StoreCheck
+from cw_snapshot.coordinator.records.unprotected import read_node_faults
 from cw_snapshot.coordinator.recovery.resume.attempts import resume
 from cw_snapshot.coordinator.slurm.runner.publishing import plugin_text
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.maintenance.verify_repository import verify_repository
-from tests.release import Release, releases_with
+from tests.release import NEWEST, Release, releases_with
 from tests.release.config_maps import NAMESPACE, ConfigMapTable, config_maps_of
 from tests.release.installation import Installation
 from tests.release.schedulers import files, pods_answers, slurm_answers
@@ -38,6 +54,16 @@ GOLDEN = [
 ]
 
 
+FORMS = {
+    "slurm/steps": StepReport,
+    "slurm/save-reports": SaveReport,
+    "unchanged": StoreCheck,
+    "outcomes/new": CountedOutcome,
+    "outcomes/drivers": DriverRecord,
+}
+"""The types of the documents whose readers select, sum up or delete them, by folder."""
+
+
 def as_read(store: DirectoryStore, key: str) -> Any:
     """Return the record under a key as today's readers see it."""
     slurm, pods = SlurmDocuments(store), PodRunDocuments(store)
@@ -47,29 +73,68 @@ def as_read(store: DirectoryStore, key: str) -> Any:
         "slurm/ended": lambda: dict(slurm.ended()).values(),
         "runs": pods.runs,
         "takes": pods.takes,
+        "policy/switch.json": lambda: [read_switch(store)],
+        "outcomes/totals.json": lambda: [read_totals(store, now=0)],
+        "outcomes/unsaved-rate.json": lambda: [{"per_second": read_rate(store), "version": 1}],
+        "node-faults": lambda: [
+            {"node": node, "reason": reason, "version": 1} for node, reason in read_node_faults(store).items()
+        ],
     }
-    (record,) = readers[key.rpartition("/")[0]]()
-    return msgspec.to_builtins(record)
+    folder = key.rpartition("/")[0]
+    (record,) = (
+        [get_as(store, key, FORMS[folder])] if folder in FORMS else (readers.get(key) or readers[folder])()
+    )
+    return json.loads(msgspec.json.encode(record))
 
 
-@pytest.mark.parametrize("folder", GOLDEN)
-def test_every_state_of_a_record_opens_whole(folder: Path, tmp_path: Path) -> None:
-    for place, (key, document) in enumerate(files.read(folder, "states")):
-        store = DirectoryStore(tmp_path / str(place))
+def assert_open_whole(documents: Iterable[tuple[str, Any]], folder: Path) -> None:
+    for place, (key, document) in enumerate(documents):
+        store = DirectoryStore(folder / str(place))
         store.put(key, document, None)
         assert not set(leaves(document)) - set(leaves(as_read(store, key))), key
 
 
 @pytest.mark.parametrize("folder", GOLDEN)
-def test_wrappers_get_the_answers_of_the_release(folder: Path) -> None:
-    """Running jobs keep their wrapper through an upgrade, and agents of both releases share the records."""
-    today = {"slurm": slurm_answers, "pods": pods_answers}[folder.name].answers(folder)
+def test_every_state_of_a_record_opens_whole(folder: Path, tmp_path: Path) -> None:
+    assert_open_whole(files.read(folder, "states"), tmp_path)
+
+
+@pytest.mark.parametrize("release", releases_with("outcomes"), ids=str)
+def test_outcomes_open_whole_and_each_counts_once(release: Release, tmp_path: Path) -> None:
+    def counts() -> dict[str, int]:
+        return {" ".join(pair): count for pair, count in read_totals(store, golden["now"]).counts().items()}
+
+    golden = release.golden("outcomes")
+    store = DirectoryStore(tmp_path / "all")
+    for key, document in golden["documents"].items():
+        store.put(key, document, None)
+    assert counts() == golden["counts"]
+    fold_outcomes(store, golden["now"])
+    assert counts() == golden["counts"] and not store.list("outcomes/new")
+    assert_open_whole(golden["documents"].items(), tmp_path)
+
+
+@pytest.mark.parametrize(("name", "form"), [("slurm", SlurmJobRecord), ("pods", PodRunRecord)])
+@pytest.mark.parametrize("release", releases_with("outcomes"), ids=str)
+def test_a_save_has_a_copy_of_its_record_for_a_lost_store(release: Release, name: str, form: type) -> None:
+    repository = Repository.open(release.folder / name / "repository")
+    commits = [repository.read_commit(ref) for ref in repository.list_snapshots()]
+    assert commits
+    for commit in commits:
+        stored, copy = summary_of(commit)["record_copy"]["record"], newest_copy([commit], form)
+        assert copy and copy.is_save
+        assert not set(leaves(stored)) - set(leaves(json.loads(msgspec.json.encode(copy.record))))
+
+
+@pytest.mark.parametrize("name", ["slurm", "pods"])
+def test_wrappers_get_the_answers_of_the_newest_release(name: str) -> None:
+    """Running jobs keep their wrapper through an upgrade."""
+    folder = NEWEST.folder / name
+    today = {"slurm": slurm_answers, "pods": pods_answers}[name].answers(folder)
     for place, events in files.read(folder, "answers").items():
         for event, then in events.items():
             now, where = today[place][event], f"state {place}, {event}"
-            # The line for a job's owner has gained a sentence. The wrapper only prints it.
-            said = [line.partition(". To go back to ")[0] for line in now["said"]]
-            assert said == then["said"], where
+            assert now["said"] == then["said"], where
             assert now["changes"].items() >= then["changes"].items(), where
 
 
@@ -154,8 +219,10 @@ def run_across_an_upgrade(installation: Installation, module: str, first_line: s
 @pytest.mark.root
 @pytest.mark.lab
 @pytest.mark.slow
-def test_a_slurm_job_that_the_release_has_saved_goes_on_after_an_upgrade(lasting: Path, fifth: Path) -> None:
-    run_across_an_upgrade(Installation(lasting, fifth), "slurm_upgrade", "saved\n")
+def test_a_slurm_job_that_the_release_has_saved_goes_on_after_an_upgrade(
+    lasting: Path, previous: Path
+) -> None:
+    run_across_an_upgrade(Installation(lasting, previous), "slurm_upgrade", "saved\n")
 
 
 @pytest.mark.root
@@ -163,6 +230,6 @@ def test_a_slurm_job_that_the_release_has_saved_goes_on_after_an_upgrade(lasting
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_a_slurm_job_outlives_an_upgrade_new_certificates_new_keys_and_a_full_bucket(
-    lasting: Path, fifth: Path
+    lasting: Path, previous: Path
 ) -> None:
-    run_across_an_upgrade(Installation(lasting, fifth), "slurm_operations", "taken\n")
+    run_across_an_upgrade(Installation(lasting, previous), "slurm_operations", "taken\n")

@@ -14,13 +14,12 @@ import pytest
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.maintenance.verify_repository import verify_repository
-from tests.release import Release, releases_with, scenario, store
-from tests.release.config_maps import NAMESPACE, ConfigMapTable, config_maps_of
+from tests.release import Release, offered, releases_with, scenario, store
+from tests.release.config_maps import NAMESPACE, ConfigMapTable
 from tests.release.installation import TODAY, Command, program_output
 from tests.support.engine import Engine
 from tests.support.etcd import EmptyEtcd
-from tests.support.release.documents import leaves
-from tests.support.release.todays_surface import facts
+from tests.support.release.losses import assert_announced, lost_facts, lost_values
 from tests.support.storage.job_takes import upgraded_and_pruned
 
 
@@ -31,11 +30,8 @@ def test_checkpoints_weights_and_their_api(tmp_path: Path) -> None:
     copies += [shutil.copytree(copy, copy.with_suffix(".upgraded")) for copy in copies]
     for copy in copies[len(releases) :]:
         upgraded_and_pruned(Repository.open(copy / "repository"))
-    today = facts("torch", json.loads(program_output(TODAY, "training", "read", *copies)))
-    lost = {fact for release in releases for fact in facts("torch", release.golden("torch")) - today}
-    # That default of 56b7c01c stored wrong weights if the program changed them after the call.
-    classes = ("Writer", "Publisher", "RepositoryCheckpointIO")
-    assert lost == {f"torch: {name}: __init__: defer defaults to True" for name in classes}
+    today = json.loads(program_output(TODAY, "training", "read", *copies))
+    assert_announced(lost_facts("torch", offered("torch"), today))
 
 
 @pytest.mark.slow
@@ -52,6 +48,11 @@ def test_trainers_resume_from_their_checkpoints(release: Release, upgraded: bool
     "golden",
     [
         *(release.folder / "repository" for release in releases_with("repository")),
+        *(
+            release.folder / "files" / name
+            for release in releases_with("files")
+            for name in ("temporary", "pod")
+        ),
         *(Path(__file__).parents[1] / "root/golden" / name for name in ("first", "places", "container")),
     ],
 )
@@ -65,14 +66,14 @@ def test_snapshots_are_whole_after_an_upgrade(golden: Path, tmp_path: Path) -> N
 @pytest.mark.parametrize("release", releases_with("repository"), ids=str)
 def test_commands_read_the_repositories(release: Release, engine: Engine) -> None:
     today = scenario.read_repositories(Command(TODAY, engine), release)
-    assert not set(leaves(release.golden("repositories-as-read"))) - set(leaves(today))
+    assert_announced(lost_values(release.golden("repositories-as-read"), today), release)
 
 
 @pytest.mark.root
 @pytest.mark.parametrize("release", releases_with("store"), ids=str)
 def test_commands_read_the_store_in_etcd(release: Release, engine: Engine, etcd: EmptyEtcd) -> None:
     today = store.read(Command(TODAY, engine), etcd, release.golden("etcd"))
-    assert not set(leaves(release.golden("etcd-as-read"))) - set(leaves(today))
+    assert_announced(lost_values(release.golden("etcd-as-read"), today), release)
 
 
 @pytest.mark.parametrize("release", releases_with("store"), ids=str)
@@ -82,6 +83,3 @@ def test_the_store_in_kubernetes_has_the_same_documents(release: Release) -> Non
     assert {key: today.get(key).document for key in documents} == documents
     folders = {key.rpartition("/")[0] for key in documents}
     assert {key: one.document for folder in folders for key, one in today.list(folder).items()} == documents
-    # During an upgrade, the release's agents look for what today's write.
-    lost = set(leaves(config_maps)) - set(leaves(config_maps_of(documents)))
-    assert not [path for path, _ in lost if not path.endswith("cw-snapshot/write")]  # which is random

@@ -5,27 +5,31 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.release import Release, releases_with
 from tests.root.golden.make import (
     GOLDEN,
     JOB,
     LEAST_LINES,
-    MODEL,
     PLACE,
+    TEMPORARY,
+    VOLUME,
     WRITTEN,
     bare_container,
     key_of,
-    model_content,
+    model_files,
+    pod_volumes,
     put_program,
 )
 from tests.support.containers.runtimes import Podman
 from tests.support.containers.standbys import Agent, counts, numbers
 from tests.support.engine import Engine, consecutive
+from tests.support.storage.doubles import pour
 
 pytestmark = pytest.mark.root
 
@@ -84,17 +88,53 @@ def assert_it_counts_on(engine: Engine, repository: Path) -> None:
     engine.assert_clean()
 
 
+def assert_has_streamed_files(repository: Path) -> None:
+    """A take that had copied the files in its pause would have stored them in an older format."""
+    opened = Repository.open(repository)
+    (tree,) = opened.read_commit(opened.find(f"latest:{JOB}")).nodes
+    assert any(name.startswith("rest/") for name in pour(opened, tree.ref))
+
+
+def assert_has_model_files(folder: Path) -> None:
+    for name, content in model_files().items():
+        assert (folder / name).read_bytes() == content, name
+
+
+@pytest.mark.parametrize("release", releases_with("files"), ids=str)
+def test_a_releases_temporary_files_come_back(place: None, engine: Engine, release: Release) -> None:
+    assert_has_streamed_files(release.folder / "files/temporary")
+    assert_it_counts_on(engine, release.folder / "files/temporary")
+    assert_has_model_files(TEMPORARY)
+
+
+def restored_root(engine: Engine, podman: Podman, repository: Path, volumes: Sequence[str] = ()) -> Path:
+    """Let a container's job count on in a new container, and return the root folder of that."""
+    shutil.rmtree(engine.repository)
+    shutil.copytree(repository, engine.repository)
+    box = Agent(engine).run(podman, JOB, [f"/{JOB}"], volumes=volumes, **bare_container(podman))
+    box.await_log("goes on from")
+    assert counts(box), box.logs()
+    assert numbers(box)[0] > LEAST_LINES
+    root = Path(f"/proc/{box.pid}/root")
+    assert tuple((root / name).read_text() for name in WRITTEN) == WRITTEN
+    return root
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("golden", ["container", "at-rest"])
 def test_a_containers_job_counts_on(engine: Engine, golden: str) -> None:
-    shutil.rmtree(engine.repository)
-    shutil.copytree(GOLDEN / golden, engine.repository)
     with Podman() as podman:
-        box = Agent(engine).run(podman, JOB, [f"/{JOB}"], **bare_container(podman))
-        box.await_log("goes on from")
-        assert counts(box), box.logs()
-        assert numbers(box)[0] > LEAST_LINES
-        assert tuple(Path(f"/proc/{box.pid}/root", name).read_text() for name in WRITTEN) == WRITTEN
+        root = restored_root(engine, podman, GOLDEN / golden)
         if golden == "at-rest":
-            assert Path(f"/proc/{box.pid}/root", MODEL).read_bytes() == model_content()
-            assert Path(f"/proc/{box.pid}/root", f"{MODEL}.txt").read_text() == MODEL
+            assert_has_model_files(root)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", releases_with("files"), ids=str)
+def test_a_releases_pod_gets_its_files_and_its_volume(engine: Engine, release: Release) -> None:
+    assert_has_streamed_files(release.folder / "files/pod")
+    with Podman() as podman:
+        assert_has_model_files(
+            restored_root(engine, podman, release.folder / "files/pod", pod_volumes(podman))
+        )
+        assert_has_model_files(podman.folder / VOLUME)

@@ -7,4 +7,5 @@ records. `record.py` runs both with the release's code. They fill golden/COMMIT/
 - `repository`: their snapshots;
 - `states.json`: each state that a record has passed through, as its key and its document;
 - `answers.json`: for each of these states, the release's answers and the records that they have left.
+  Only the newest release keeps this file.
 """

@@ -38,11 +38,14 @@ def write(folder: Path, name: str, document: dict[str, Any] | list[Any]) -> None
 
 
 def keep_repository(repository: Path, folder: Path) -> None:
-    copy = Repository.open(shutil.copytree(repository, folder / "repository"))
-    for ref in copy.list_snapshots():
-        for tree in copy.read_commit(ref).nodes:
-            _assert_anonymous(json.dumps(load_metadata(copy, tree.ref)).encode())
-            for stream in pour(copy, tree.ref).values():
+    assert_snapshots_anonymous(Repository.open(shutil.copytree(repository, folder / "repository")))
+
+
+def assert_snapshots_anonymous(repository: Repository) -> None:
+    for ref in repository.list_snapshots():
+        for tree in repository.read_commit(ref).nodes:
+            _assert_anonymous(json.dumps(load_metadata(repository, tree.ref)).encode())
+            for stream in pour(repository, tree.ref).values():
                 _assert_anonymous(b"".join(stream.pages.values()))
 
 

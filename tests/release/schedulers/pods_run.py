@@ -32,9 +32,9 @@ def objects(cluster: Kubernetes, namespace: str, kinds: str) -> list[Any]:
     return json.loads(cluster.kubectl("get", "-n", namespace, kinds, "-o", "json"))["items"]
 
 
-def config_maps(cluster: Kubernetes, namespace: str) -> list[Any]:
-    """Return the ConfigMaps that hold our documents."""
-    return [entry for entry in objects(cluster, namespace, "configmaps") if "document.json" in entry["data"]]
+def config_maps(cluster: Kubernetes, namespace: str, key: str = "document.json") -> list[Any]:
+    """Return the ConfigMaps that have this key: by default, those that hold our documents."""
+    return [entry for entry in objects(cluster, namespace, "configmaps") if key in entry.get("data", ())]
 
 
 @contextmanager
@@ -86,9 +86,7 @@ def record(site: ChartSite, folder: Path) -> None:
         team.suspend("job", False)
         wait_for("it is resumed", number=0, eviction="", restoring_at=0)
         until("its pods run", lambda: len(team.pods("Running")) == 2)
-        policy = [
-            entry for entry in objects(cluster, "cw-snapshot", "configmaps") if "policy.yaml" in entry["data"]
-        ]
+        policy = config_maps(cluster, "cw-snapshot", "policy.yaml")
         saved["objects"] = [*objects(cluster, "team", "jobs,pods"), *policy]
         files.write(folder, "saved", saved)
 

@@ -10,7 +10,6 @@ import json
 import sys
 from contextlib import redirect_stdout
 
-from tests.release.schedulers.slurm_upgrade import restart
 from tests.support.lab.site import PROJECT
 from tests.support.lab.slurm_site import ADMIN, SlurmSite, slurm_site
 from tests.support.s3 import servers
@@ -58,16 +57,9 @@ class Operator:
         self.site.wait("it is requeued", lambda: self.site.slurm.state(self.job) == "PENDING", 240)
         self.site.slurm.run("scancel", urgent)
 
-    def upgrade_node_by_node(self) -> None:
-        restart(self.site, "n1", "cw-snapshot-agent")
-        self.site.wait("n1 answers", lambda: self._condition_of("n1") != "no-agent")
-        assert self.take() is None
+    def upgrade(self) -> None:
         self.start_cluster()
         assert self.take() is None
-
-    def _condition_of(self, node: str) -> str:
-        nodes = json.loads(self.site.type("cw-snapshot cluster nodes --json || true"))["nodes"]
-        return next(each["condition"] for each in nodes if each["node"] == node)
 
     def renew_certificates(self) -> None:
         certificate = self.site.site.path("n2", "/etc/cw-snapshot/node.pem")
@@ -100,7 +92,7 @@ def run(site: SlurmSite, server: servers.Server) -> None:
     print("taken", flush=True)
     input()
 
-    operator.upgrade_node_by_node()
+    operator.upgrade()
     operator.renew_certificates()
     operator.replace_bucket_keys()
     operator.fill_bucket()

@@ -29,6 +29,8 @@ srun ./count
 """Step 0 finishes, and step 1 is saved."""
 _SCRIPT = "exec env -i ./count"
 """The batch script itself is saved."""
+_WATCHED = ("slurm/", "outcomes/", "unchanged/")
+"""The keys that only unchanged jobs need. The part `store` has the others."""
 
 
 def _documents(entries: list[Any], prefix: str) -> Iterator[tuple[str, Any]]:
@@ -49,10 +51,11 @@ def stored(site: SlurmSite) -> dict[str, Any]:
 
 
 def history(site: SlurmSite) -> Iterator[tuple[str, Any]]:
-    """Yield every document that the plugin's keys have had. etcd keeps the last 1,000 revisions."""
-    watch = f"timeout 5 etcdctl watch --prefix {_prefix(site)}/slurm/ --rev 1 -w json || true"
+    """Yield every document that `_WATCHED` have had. etcd keeps the last 1,000 revisions."""
+    watch = f"timeout 5 etcdctl watch --prefix {_prefix(site)}/ --rev 1 -w json || true"
     for line in site.type(_ETCDCTL + watch).splitlines():
-        yield from _documents([event["kv"] for event in json.loads(line)["Events"]], _prefix(site))
+        documents = _documents([event["kv"] for event in json.loads(line)["Events"]], _prefix(site))
+        yield from ((key, document) for key, document in documents if key.startswith(_WATCHED))
 
 
 def wrappers(site: SlurmSite, job: str) -> dict[str, Any]:
@@ -63,7 +66,8 @@ def wrappers(site: SlurmSite, job: str) -> dict[str, Any]:
             if not os.readlink(descriptor).startswith("/memfd:cw-task"):
                 continue
             variables = environment_of(int(descriptor.parts[2]))
-            if (variables["PWD"], variables["SLURM_JOB_ID"]) != (str(site.home), job):
+            # A node's self-check has such a file too, and is no job.
+            if (variables.get("PWD"), variables.get("SLURM_JOB_ID")) != (str(site.home), job):
                 continue
             if variables["SLURM_PROCID"] == "0":
                 # This machine's name is in a variable that the digest of a step leaves out.
@@ -121,7 +125,7 @@ def record(site: SlurmSite, folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    # The plain site, since an earlier release's plugin can't resume jobs under PMIx or the step manager.
+    # The plain site, since the nodes of the others have their own /tmp, and would not see the release.
     with slurm_site(3, release=None) as running:
         try:
             record(running, Path(sys.argv[1]))

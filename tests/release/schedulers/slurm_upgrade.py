@@ -50,7 +50,7 @@ def run(site: SlurmSite) -> None:
 
 
 if __name__ == "__main__":
-    # The plain site, since an earlier release's plugin can't resume jobs under PMIx or the step manager.
+    # The plain site, since the nodes of the others have their own /tmp, and would not see the release.
     with slurm_site(1, release=None) as running:
         try:
             run(running)

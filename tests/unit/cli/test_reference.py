@@ -9,7 +9,8 @@ from cw_snapshot.cli.main import main
 from cw_snapshot.cli.manual.reference import pages
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig, RecoverConfig
-from tests.release import RELEASES
+from tests.release import offered
+from tests.support.release.losses import Loss, assert_announced
 
 FOLDER = Path(__file__).parents[3] / "docs/reference"
 
@@ -21,8 +22,8 @@ def test_the_pages_are_current() -> None:
 
 def test_every_released_error_code_is_listed() -> None:
     page = (FOLDER / "errors.md").read_text().partition("## Error codes")[2].partition("\n## ")[0]
-    released = {code for release in RELEASES for code in release.golden("errors")}
-    assert {code for code in released if f"\n| `{code}` | " not in page} == {"cw"}  # the base class
+    released = offered("errors").keys() - {"cw"}  # the base class
+    assert_announced(Loss("not in errors.md", (code,)) for code in released if f"\n| `{code}` | " not in page)
 
 
 def test_every_setting_and_key_for_healing_is_described() -> None:
