@@ -5,7 +5,7 @@ if(NOT ZSTD_HEADER OR NOT ZSTD_LIBRARY)
 endif()
 
 # Loaded by storage/format/native.py.
-add_library(cwstorage SHARED chunk_id.c cipher.c cut.c decode.c deliver.c encode.c gather.c id_set.c planes.c tls_records.c
+add_library(cwstorage SHARED chunk_id.c cipher.c cut.c decode.c deliver.c encode.c gather.c id_set.c planes.c
   word_patch.c)
 include(blake3.cmake)
 target_link_libraries(cwstorage PRIVATE ${ZSTD_LIBRARY})

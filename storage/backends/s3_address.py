@@ -8,7 +8,7 @@ Query options, each allowed once:
                 `addressing_style` says, else `false` only for AWS
 `ca`            file with the certificate authorities to trust; default: `AWS_CA_BUNDLE`, then the system's
 `checksum`      sent with each upload: `auto` (whichever the server accepts), `crc64nvme`, `crc32`, `off`
-`client`        `auto`, `boto3` or `obstore`: accepted, and has no effect
+`client`        `auto`, `boto3` or `obstore`: has no effect. Stored records of jobs and rules may have it
 `patience`      seconds that one request is retried while the store does not answer; default: 300
 `sse`           the server-side encryption that each upload asks for: `AES256`, `aws:kms` or `aws:kms:dsse`
 `sse_kms_key_id`  the id, ARN or alias of the key for the latter two; default: the store's choice

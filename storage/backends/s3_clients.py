@@ -3,31 +3,24 @@
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from contextlib import suppress
 from datetime import timedelta
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import boto3
 import botocore.session
-from botocore.awsrequest import (
-    AWSHTTPConnection,
-    AWSHTTPConnectionPool,
-    AWSHTTPSConnection,
-    AWSHTTPSConnectionPool,
-)
+from botocore.auth import AUTH_TYPE_MAPS, S3SigV4Auth
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, CredentialRetrievalError
 
 from cw_snapshot.storage.backends.clouds import google_s3
 from cw_snapshot.storage.backends.s3_address import S3Address
-from cw_snapshot.storage.backends.s3_direct import DirectClient
-from cw_snapshot.storage.backends.tls_socket import BulkTlsSocket
 
 if TYPE_CHECKING:
+    from botocore.awsrequest import AWSRequest
     from types_boto3_s3 import S3Client
 
 CONNECT_TIMEOUT = timedelta(seconds=5)
@@ -41,6 +34,9 @@ _DEFAULT_REGION = "us-east-1"
 _KEY_FILES = ("shared-credentials-file", "config-file")
 """The sources of keys that botocore reads only once. It renews those of roles and programs by itself."""
 _AWS_DOMAINS = (".amazonaws.com", ".amazonaws.com.cn")
+_PYTHON_SIGNER = "cw-snapshot-s3v4"
+"""Our name for botocore's own signer, whose usual name goes to awscrt's if that package is installed."""
+AUTH_TYPE_MAPS[_PYTHON_SIGNER] = S3SigV4Auth
 
 
 class S3Clients:
@@ -79,20 +75,17 @@ class S3Clients:
         if path_style is None and (self._endpoint.hostname or "").endswith(_AWS_DOMAINS):
             self._path_style = False
             self.general = self._client(CONNECT_TIMEOUT)
-        self.reader = DirectClient(self.general)
-        """The client for the GET and HEAD of objects."""
 
-    def uploader(self, checksum: str) -> DirectClient:
+    def uploader(self, checksum: str) -> S3Client:
         """Create a client for uploads with this kind of checksum."""
         # As boto3 does by default: TLS and a checksum together make a signature of the body unnecessary.
         signs_body = self._endpoint.scheme != "https" or checksum == "off"
-        # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
-        return DirectClient(self._client(IDLE_TIMEOUT, payload_signing_enabled=signs_body))
+        return self._upload_client(signs_body=signs_body)
 
     @cached_property
     def google_creator(self) -> S3Client:
         """The client whose uploads to Google Cloud Storage replace no object."""
-        client = self._client(IDLE_TIMEOUT, payload_signing_enabled=True)
+        client = self._upload_client(signs_body=True)
         client.meta.events.register("before-send.s3.PutObject", partial(google_s3.only_if_absent, self._keys))
         return client
 
@@ -115,6 +108,15 @@ class S3Clients:
                 self.renewals += 1
         return self.renewals
 
+    def _upload_client(self, *, signs_body: bool) -> S3Client:
+        # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
+        client = self._client(IDLE_TIMEOUT, payload_signing_enabled=signs_body)
+        if signs_body:
+            client.meta.events.register("choose-signer.s3.PutObject", _choose_python_signer)
+        if self._endpoint.scheme != "https":
+            client.meta.events.register("before-sign.s3.PutObject", _send_body_at_once)
+        return client
+
     def _client(self, connect_timeout: timedelta, **options: bool) -> S3Client:
         address = self._address
         s3_options: Any = {"addressing_style": "path" if self._path_style else "virtual", **options}
@@ -135,9 +137,6 @@ class S3Clients:
             ),
         )
         client.meta.events.register("before-call.s3.HeadBucket", _follow_no_redirect)
-        with suppress(AttributeError):  # botocore has no option for it; another version may be slower
-            pools = client._endpoint.http_session._pool_classes_by_scheme  # type: ignore[attr-defined]
-            pools.update(http=_PlainPool, https=_TlsPool)  # this client's own: the process may have others
         return client
 
 
@@ -161,38 +160,23 @@ def _path_style_of_profile(session: botocore.session.Session) -> bool | None:
     return {"path": True, "virtual": False}.get(options.get("addressing_style", "auto"))
 
 
-def _skip_headers(_: object, answer: BinaryIO) -> None:
-    """Read and discard the headers of an HTTP "100 Continue" response. This replaces botocore's own loop
-    (1.45), which spins forever if the connection ends.
+def _choose_python_signer(context: dict[str, Any], **_: object) -> str | None:
+    """Keep awscrt from signing a body: it copies and hashes it under the GIL, for a second per gigabyte.
+    Other kinds of signatures, such as those of directory buckets, stay with botocore's choice.
     """
-    for line in iter(answer.readline, b"\r\n"):
-        if not line:
-            raise ConnectionAbortedError("the answer broke off")
+    return _PYTHON_SIGNER if context.get("auth_type") == "v4" else None
 
 
-class _PlainConnection(AWSHTTPConnection):
-    _consume_headers = _skip_headers
+def _send_body_at_once(request: AWSRequest, **_: object) -> None:
+    """Remove `Expect: 100-continue` from an upload over plain HTTP.
 
+    botocore (1.45) spins forever if the connection ends within the server's "100 Continue". Without the
+    header, a server may refuse an upload and hang up while we send, but urllib3 still reads its answer.
 
-class _PlainPool(AWSHTTPConnectionPool):
-    ConnectionCls = _PlainConnection
-
-
-class _TlsConnection(AWSHTTPSConnection):
-    """botocore's connection, which hands whole bodies to a `BulkTlsSocket`."""
-
-    _consume_headers = _skip_headers
-
-    def connect(self) -> None:
-        if self.ssl_context is not None:
-            self.ssl_context.sslsocket_class = BulkTlsSocket
-        super().connect()
-        if isinstance(self.sock, BulkTlsSocket):  # not within the TLS of a proxy
-            self.blocksize = sys.maxsize  # the socket makes the blocks
-
-
-class _TlsPool(AWSHTTPSConnectionPool):
-    ConnectionCls = _TlsConnection
+    Over TLS that answer can be lost, so the header stays. There, the "100 Continue" is one record, which
+    arrives whole or not at all.
+    """
+    del request.headers["Expect"]
 
 
 def _follow_no_redirect(context: dict[str, Any], **_: object) -> None:

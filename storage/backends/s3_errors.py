@@ -94,7 +94,6 @@ _NO_KEYS = (
 _TRANSPORT = (
     boto.HTTPClientError,
     boto.ConnectionError,
-    boto.IncompleteReadError,
     boto.ResponseStreamingError,
     ResponseParserError,  # the answer broke off
     HTTPError,  # botocore lets a TLS error in the middle of a body through
@@ -188,6 +187,8 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
         return StoreCertificateError(store=store, what=_reason(error), evidence=evidence)
     if isinstance(error, _NO_KEYS):
         return StoreKeysError(store=store, what=_one_line(error), evidence=evidence)
+    if isinstance(error, boto.IncompleteReadError):
+        return StoreUnreachableError(store=store, what="the answer broke off", evidence=evidence)
     if isinstance(error, _TRANSPORT):
         return StoreUnreachableError(store=store, what=_reason(error), evidence=evidence)
     if not isinstance(error, boto.ClientError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -13,7 +13,6 @@ from cw_snapshot.storage.backends.backend import check_name
 from cw_snapshot.storage.backends.clouds import google_s3
 from cw_snapshot.storage.backends.s3_address import S3Address
 from cw_snapshot.storage.backends.s3_clients import S3Clients
-from cw_snapshot.storage.backends.s3_direct import DirectClient
 from cw_snapshot.storage.backends.s3_errors import ABSENT, BEYOND_END, CLIENT_ERRORS, code_of, translate_error
 from cw_snapshot.storage.backends.s3_upload import UploadBody, checksum_arguments, encryption_arguments
 from cw_snapshot.storage.errors import (
@@ -24,7 +23,13 @@ from cw_snapshot.storage.errors import (
 )
 from cw_snapshot.storage.pages import Bytes
 
+if TYPE_CHECKING:
+    from botocore.response import StreamingBody
+    from types_boto3_s3 import S3Client
+
 _LARGE_BODY = 1 << 20
+_PIECE = 256 << 10
+"""The bytes of one read of a large body: few enough to be copied while they are in the processor's cache."""
 _VIRTUAL_BY_PROFILE = (
     "the AWS profile's addressing_style puts the bucket in the host name; `path_style=true` in the address "
     "overrides that"
@@ -43,7 +48,7 @@ class S3Requests:
         """Whether the server has responded at least once, to this process or to the one that started it."""
         self._address = address
         self._is_google = False
-        self._uploader: DirectClient | None = None
+        self._uploader: S3Client | None = None
         self._checksum = "off"
         self._creating_client = threading.Lock()
 
@@ -94,7 +99,7 @@ class S3Requests:
             range_argument["Range"] = f"bytes={offset}-{last_byte}"
         try:
             answer = self._request(
-                "get", name, self.clients.reader.get_object, Key=self._key(name), **range_argument
+                "get", name, self.clients.general.get_object, Key=self._key(name), **range_argument
             )
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT | BEYOND_END:
@@ -110,7 +115,7 @@ class S3Requests:
 
     def head(self, name: str) -> int:
         """Send one HEAD, and return the object's size."""
-        answer = self._request("head", name, self.clients.reader.head_object, Key=self._key(name))
+        answer = self._request("head", name, self.clients.general.head_object, Key=self._key(name))
         return self._size(answer, name)
 
     def delete(self, name: str) -> bool:
@@ -202,26 +207,23 @@ class S3Requests:
         return self._address.prefix + name
 
 
-def _read_body(body: Any, size: int, requested_size: int | None, buffer: memoryview | None) -> Bytes:
-    """Read the body of a response that announces `size` bytes. The result is shorter if it broke off.
+def _read_body(
+    body: StreamingBody, size: int, requested_size: int | None, buffer: memoryview | None
+) -> Bytes:
+    """Read the body of a response that announces `size` bytes. `body.read` raises if it breaks off.
 
-    A large range goes straight into `buffer`, or else into a numpy array, which gets huge pages.
-    `body.read` would fault in small pages, and then copy and free them under the GIL.
+    A large range is read in pieces into `buffer`, or else into a numpy array, which gets huge pages. One
+    `body.read` of all of it would fault in small pages, and free them under the GIL.
     """
-    raw: Any = getattr(body, "_raw_stream", None)
     is_large_range = size == requested_size and size >= _LARGE_BODY
     if not is_large_range:
-        return bytes(body.read())
-    # These attributes are private to urllib3, so another version may lack them.
-    if not (hasattr(raw, "_error_catcher") and hasattr(raw, "_fp")):
-        return bytes(body.read())
+        return body.read()
 
     data = buffer or np.empty(size, np.uint8).data
+    target = np.frombuffer(data, np.uint8)
     filled = 0
-    with raw._error_catcher():  # translates errors, and returns the connection to its pool
-        while filled < size:
-            count = raw._fp.readinto(data[filled:])
-            if not count:
-                break
-            filled += count
-    return data[:filled]
+    while filled < size:
+        piece = body.read(min(_PIECE, size - filled))
+        target[filled : filled + len(piece)] = np.frombuffer(piece, np.uint8)  # copies without the GIL
+        filled += len(piece)
+    return data

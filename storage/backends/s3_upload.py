@@ -33,7 +33,7 @@ class UploadBody(io.RawIOBase):
     """A read-only file over a buffer. `read` returns views, not copies."""
 
     def __init__(self, data: Bytes) -> None:
-        self.view = memoryview(data).cast("B")
+        self._view = memoryview(data).cast("B")
         self._position = 0
 
     def readable(self) -> bool:
@@ -43,7 +43,7 @@ class UploadBody(io.RawIOBase):
         return True
 
     def read(self, size: int | None = -1) -> Any:
-        part = self.view[self._position :]
+        part = self._view[self._position :]
         if size is not None and size >= 0:
             part = part[:size]
         self._position += len(part)
@@ -58,7 +58,7 @@ class UploadBody(io.RawIOBase):
         return len(part)
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self.view)}
+        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self._view)}
         self._position = origins[whence] + offset
         return self._position
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from unittest.mock import patch
 
 import pytest
-from botocore.client import BaseClient
 
 from cw_snapshot.storage.backends.s3 import open_s3
 from cw_snapshot.storage.catalog.repository import Repository
@@ -46,9 +44,8 @@ def test_every_upload_asks_for_it(proxy: Proxy, url: str, place: str, kind: str,
     made = Repository.init(store, chunker=SMALL_CHUNKS)
     take(made, {"mem": [(0, random_pages(10))]})
     assert sound(made)
-    with patch.object(BaseClient, "_make_api_call", side_effect=AssertionError("through boto3")):
-        store.put("a", b"data")
-        assert store.put_if_absent("b", b"data")
+    store.put("a", b"data")
+    assert store.put_if_absent("b", b"data")
     assert proxy.left == 100
     for stored in store.list(""):
         found = store.client.head_object(Bucket=BUCKET, Key=f"{place}/{stored.name}")

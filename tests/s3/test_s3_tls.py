@@ -1,11 +1,10 @@
-"""Large bodies over TLS, which bypass the `ssl` module's loop, and requests that bypass boto3's."""
+"""Large bodies and many connections over TLS."""
 
 from __future__ import annotations
 
 import gc
 import os
 import socket
-import ssl
 import struct
 import threading
 import weakref
@@ -14,16 +13,16 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import count
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import pytest
-from botocore.client import BaseClient
+from botocore.auth import AUTH_TYPE_MAPS, S3SigV4Auth
+from botocore.awsrequest import AWSRequest
 
-from cw_snapshot.storage.backends import s3_clients, tls_socket
+from cw_snapshot.storage.backends import s3_clients
 from cw_snapshot.storage.backends.s3 import open_s3
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import StoreUnreachableError
+from cw_snapshot.storage.errors import StoreFullError, StoreUnreachableError
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.pages import page_buffer
 from cw_snapshot.storage.pipeline import WorkQueue
@@ -38,7 +37,6 @@ from tests.support.s3.servers import Server
 from tests.support.storage.doubles import SMALL_CHUNKS
 
 DATA = os.urandom(16 << 20)
-RECORDS, BLOCKS = len(DATA) >> 14, len(DATA) >> 17
 
 
 @pytest.fixture
@@ -48,29 +46,11 @@ def server(tmp_path: Path) -> Iterator[MemoryStore]:
         yield store
 
 
-@pytest.mark.slow_cases("True")
-@pytest.mark.parametrize("native", [True, False])
-def test_python_handles_single_records_only_where_it_must(
-    server: MemoryStore, monkeypatch: pytest.MonkeyPatch, native: bool
-) -> None:
-    calls = {"send": 0, "read": 0}
-
-    def counted(name: str) -> Callable[..., Any]:
-        def call(*arguments: Any) -> Any:
-            calls[name] += 1
-            return getattr(ssl.SSLSocket, name)(*arguments)
-
-        return call
-
-    for name in calls:
-        monkeypatch.setattr(tls_socket.BulkTlsSocket, name, counted(name))
-    if not native:
-        monkeypatch.setenv("CW_SNAPSHOT_PLAIN_TLS", "1")
-        monkeypatch.setattr(tls_socket, "_libraries", tls_socket._libraries.__wrapped__)  # without its cache
-    store = open_s3(server.url)
-    store.put("b", DATA)
-    assert server.objects["x/b"] == DATA == bytes(store.get_range("b", 0, len(DATA)))
-    assert [calls["send"] < BLOCKS, calls["read"] < RECORDS // 2] == [native, native]
+@pytest.mark.parametrize("length", [1000, (1 << 20) + 1, len(DATA) - 7])
+def test_a_range_arrives_whole_and_leaves_its_connection_usable(server: MemoryStore, length: int) -> None:
+    store, buffer = open_s3(server.url), memoryview(bytearray(length))
+    assert store.get_range("a", 7, length) == store.get_range_into("a", 7, buffer) == DATA[7 : 7 + length]
+    assert len(server.connections) == 1
 
 
 def _end(request: Request) -> None:
@@ -95,7 +75,7 @@ def _stall(request: Request) -> None:
 @pytest.mark.slow_cases("_stall-timed out")
 @pytest.mark.parametrize(
     ("fault", "said"),
-    [(_end, "broke off"), (_reset, "reset"), (_forge, "BAD_RECORD_MAC"), (_stall, "timed out")],
+    [(_end, "broke off"), (_reset, "reset|broke off"), (_forge, "BAD_RECORD_MAC"), (_stall, "timed out")],
 )
 def test_a_body_that_breaks_off_is_fetched_again(
     server: MemoryStore, monkeypatch: pytest.MonkeyPatch, fault: Callable[[Request], None], said: str
@@ -130,6 +110,23 @@ def test_an_upload_that_is_cut_off_is_sent_again(server: MemoryStore) -> None:
     assert server.objects["x/b"] == DATA and len(server.connections) > 2
 
 
+@pytest.mark.parametrize("tls", [True, False])
+def test_the_refusal_of_a_large_upload_is_heard_though_the_server_hangs_up(tmp_path: Path, tls: bool) -> None:
+    def refuse(request: Request) -> bool:
+        request.answer(507, 0)
+        request.close_connection = True
+        return False
+
+    with memory_store(tmp_path, tls=tls) as server:
+        store = open_s3(f"{server.url}&patience=0")
+        store.check_writable()
+        with (
+            patch.multiple(Request, handle_expect_100=refuse, do_PUT=refuse),
+            pytest.raises(StoreFullError),
+        ):
+            store.put("b", DATA)
+
+
 @pytest.mark.slow
 def test_64_threads_open_64_connections_once(server: MemoryStore) -> None:
     store, together = open_s3(server.url), threading.Barrier(64)
@@ -141,31 +138,40 @@ def test_64_threads_open_64_connections_once(server: MemoryStore) -> None:
 
 
 @pytest.mark.parametrize("checksum", ["crc32", "crc64nvme", "off"])
-def test_a_real_server_accepts_the_requests_that_we_sign(
-    seaweedfs: Server, place: str, checksum: str
-) -> None:
+def test_a_real_server_accepts_each_kind_of_checksum(seaweedfs: Server, place: str, checksum: str) -> None:
     store = open_s3(seaweedfs.url(place, checksum=checksum))
-    store.put("first", b"1")
-    assert store.head("first") == 1
-    with patch.object(BaseClient, "_make_api_call", side_effect=AssertionError("through boto3")):
-        assert store.put_if_absent("b", DATA[:5000])
-        assert (store.head("b"), store.get_range("b", 7, 9)) == (5000, DATA[7:16])
+    assert store.put_if_absent("b", DATA[:5000])
+    assert (store.head("b"), store.get_range("b", 7, 9)) == (5000, DATA[7:16])
+
+
+def test_awscrt_would_sign_no_body(server: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It takes the place of the usual signer, and would hash each pack under the GIL."""
+
+    class UsualSigner(S3SigV4Auth):
+        def add_auth(self, request: AWSRequest) -> None:
+            methods.add(request.method)
+            super().add_auth(request)
+
+    methods: set[str | None] = set()
+    monkeypatch.setitem(AUTH_TYPE_MAPS, "s3v4", UsualSigner)
+    open_s3(f"{server.url}&checksum=off").put("b", b"data")
+    assert methods == {"GET", "DELETE"}
 
 
 def test_each_request_has_the_session_token_and_a_refusal_is_not_repeated(
     server: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def head(request: Request) -> None:
-        seen.append((request.headers["X-Amz-Security-Token"], "amz-sdk-request" in request.headers))
+        seen.append(request.headers["X-Amz-Security-Token"])
         answer(request)
 
-    seen: list[tuple[str, bool]] = []
+    seen: list[str] = []
     answer = Request.do_HEAD
     monkeypatch.setattr(Request, "do_HEAD", head)
     monkeypatch.setenv("AWS_SESSION_TOKEN", "token")
     store = open_s3(server.url)
     assert [store.head(name) for name in ("a", "a", "absent")] == [len(DATA), len(DATA), None]
-    assert seen == [("token", True), ("token", False), ("token", False)]
+    assert seen == ["token"] * 3
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A bucket in memory behind TLS, which counts its connections and requests. It checks no keys.
+"""A bucket in memory, by default behind TLS, which counts its connections. It checks no keys.
 
 python -m tests.support.s3.memory_store FOLDER
     serves until its input ends, and prints the repository's address
@@ -33,11 +33,14 @@ def server_context(certificate: Path) -> ssl.SSLContext:
 class MemoryStore(ThreadingHTTPServer):
     request_queue_size = 256
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, tls: bool = True) -> None:
         super().__init__(("127.0.0.1", 0), Request)
-        context = server_context(folder / "ca.pem")
-        self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
-        self.url = f"s3:/{_BUCKET}x?endpoint=https://127.0.0.1:{self.server_port}&ca={folder / 'ca.pem'}"
+        if tls:
+            context = server_context(folder / "ca.pem")
+            self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
+            self.url = f"s3:/{_BUCKET}x?endpoint=https://127.0.0.1:{self.server_port}&ca={folder / 'ca.pem'}"
+        else:
+            self.url = f"s3:/{_BUCKET}x?endpoint=http://127.0.0.1:{self.server_port}"
         self.objects: dict[str, bytes] = {}
         self.connections: list[object] = []
         self.send_body: Callable[[Request, memoryview], object] = lambda request, body: request.wfile.write(
@@ -122,8 +125,8 @@ class Request(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def memory_store(folder: Path) -> Iterator[MemoryStore]:
-    with MemoryStore(folder) as store:
+def memory_store(folder: Path, *, tls: bool = True) -> Iterator[MemoryStore]:
+    with MemoryStore(folder, tls=tls) as store:
         threading.Thread(target=store.serve_forever, args=[0.05], daemon=True).start()
         try:
             yield store
