@@ -1,5 +1,5 @@
-/* Earlier releases pointed VLLM_NCCL_SO_PATH here, and their agents expect this file in each build. Our dlsym
- * (driver/lookup.cc) now serves programs that open NCCL by name.
+/* Earlier releases pointed VLLM_NCCL_SO_PATH here, so their snapshots may map this file and have no copy of it.
+ * Our dlsym (driver/lookup.cc) now serves programs that open NCCL by name.
  *
  * dlsym searches a library's dependencies in order: libcwnccl.so, then
  * libnccl.so.2. We refer to both, so that no linker drops them. */

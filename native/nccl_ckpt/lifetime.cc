@@ -51,7 +51,7 @@ void remember_settings(Process& self) {
   for (const char* name : {"NCCL_NET_PLUGIN", "NCCL_NET_PLUGIN_REF_COUNT", "NCCL_RUNTIME_CONNECT",
                            "NCCL_SOCKET_IFNAME", "CWSNAP_NET_IFNAME"})
     if (const char* value = getenv(name)) self.settings[name] = value;
-  // Also if they are unset, so that a take can tell that from an older library, which does not report them.
+  // These are reported even if they are unset.
   for (const char* name : {"NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE", "NCCL_HOSTID"}) {
     const char* value = getenv(name);
     self.settings[name] = value ? value : "";

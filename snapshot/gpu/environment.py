@@ -50,7 +50,7 @@ no take can restore. A variable that turns off a user's monitoring does not belo
 
 WANTS_LIBRARIES = "CWSNAP_GPU_JOB"
 """The environment variable that asks a node to preload our NCCL wrapper into the job, since only the node
-knows the library's path. Older agents ignore it.
+knows the library's path.
 """
 
 KEEPS_COMMUNICATORS = "CWSNAP_NCCL_KEEP"

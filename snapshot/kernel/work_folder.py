@@ -219,12 +219,10 @@ def folders_in_use() -> list[Path]:
 
 
 def work_folders() -> list[Path]:
-    """Return the work folders of all operations on this node, including dead ones. Older versions made theirs
-    directly in the tmpfs.
-    """
+    """Return the work folders of all operations on this node, including dead ones."""
     if why_unsafe():
         return []
-    return [path for folder in (*_base_folders(), PARENT) for path in _ours_in(folder, _PREFIX)]
+    return [path for folder in _base_folders() for path in _ours_in(folder, _PREFIX)]
 
 
 def _in_use(path: Path) -> bool:

@@ -288,7 +288,7 @@ def _wire_addresses(record: RouteRecord, routes: RouteChanges) -> dict[Flow, str
 def _targets(routes: RouteChanges) -> dict[str, str]:
     """Return all of a job's redirections after a migration, in the form of `old_addresses.rules`."""
     ports = {f"{kind} {address} {port}": to for kind, address, port, to in routes["redirects"]}
-    return usable_targets(ports | (routes["former"] or {}), set(routes["moves"].values()))
+    return usable_targets(ports | (routes["former"] or {}))
 
 
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:

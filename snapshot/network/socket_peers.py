@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
 from cw_snapshot.snapshot.kernel.net import queues, tcp_diag
-from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError, descriptors, socket_rows
+from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError, socket_rows
 from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.network.translation.real_addresses import AddressResolver
 from cw_snapshot.snapshot.network.translation.route_records import Flow
@@ -23,7 +23,6 @@ _ESTABLISHED = {"01", "04", "05", "08", "09", "0B"}
 closing. In the last two, both ends have shut down, and bytes are still on their way.
 """
 
-_LISTEN = "0A"
 
 # The columns of /proc/net/tcp and /proc/net/udp.
 _LOCAL = 1
@@ -99,17 +98,6 @@ def bound_to(kind: str, port: int) -> Iterator[int]:
                 _, local_port = _address(words[_LOCAL])
                 if local_port == port:
                     yield int(words[_INODE])
-
-
-def listening_addresses(pid: int) -> list[str]:
-    """Return the local address of each TCP listener that a process holds."""
-    open_targets = {descriptor.target for descriptor in descriptors(pid)}
-    addresses = []
-    for words in _tcp_rows(pid):
-        if words[_STATE] == _LISTEN and f"socket:[{words[_INODE]}]" in open_targets:
-            address, _ = _address(words[_LOCAL])
-            addresses.append(address)
-    return addresses
 
 
 def _with_real_remote(connection: TcpConnection, resolver: AddressResolver) -> TcpConnection:

@@ -13,8 +13,7 @@ The guard files also serve as the node's list of running takes, which keeps two 
 
 Root's work folders lie in /dev/shm/cw-snapshot-0. If another user has taken that name, a random suffix is
 added. So work folders are looked for in every `cw-snapshot-0*` that is a private folder of root's, which is
-checked on its open descriptor. Version 0.1.0 made them directly in /dev/shm; those are repaired if root owns
-them and nobody else can write them.
+checked on its open descriptor.
 """
 
 from __future__ import annotations

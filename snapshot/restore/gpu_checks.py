@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from cw_snapshot.legacy.job_gpus import guess_evidence, guess_job_gpus
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
@@ -117,6 +116,31 @@ def _refuse_unfit(
         raise GpusDifferError(evidence=evidence)
 
 
+def _guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequence[SavedGpu]:
+    """Guess which GPUs the job had, for a snapshot of an older release, which lists all GPUs of its node.
+    Return all of them if that is ambiguous.
+
+    The only clue is how much memory became free on each GPU during the take. That misses a GPU on which the
+    job had nothing, and may include one on which another job freed memory.
+
+    :param node: all GPUs of the node at the take. Each one's `needed` is the memory that became free on it.
+    :param now: the GPUs that the restored job gets.
+    """
+    used_gpus = [old for old in node if old.needed]
+    # There is something to choose only if the job now gets fewer GPUs than the node had.
+    if not 0 < len(now) < len(node):
+        return node
+    if len(used_gpus) == len(now):
+        return used_gpus
+    # If all of the job's new GPUs are among the old node's, they are probably those that it had. Accept that
+    # if they include all used GPUs, or were all used.
+    still_present = [old for old in node if old.uuid in {new.uuid for new in now}]
+    unmoved = len(still_present) == len(now) and (
+        set(used_gpus) <= set(still_present) or set(still_present) <= set(used_gpus)
+    )
+    return still_present if unmoved else node
+
+
 def _replacements(metadata: MetadataParts, gpus_here: Sequence[GpuDevice]) -> dict[str, str]:
     """Return a map from the UUID of each GPU that the job had at the take to the UUID of the GPU that
     replaces it; empty if the job gets the same GPUs.
@@ -130,7 +154,7 @@ def _replacements(metadata: MetadataParts, gpus_here: Sequence[GpuDevice]) -> di
     old_node_gpus = [SavedGpu(**gpu, needed=sizes.get(gpu["uuid"], 0)) for gpu in metadata["gpu"]["gpus"]]
     gpus_here = name_unhealthy(old_node_gpus, gpus_here)
     if job_uuids is None:  # an older release did not record which of the node's GPUs were the job's
-        saved_gpus = guess_job_gpus(old_node_gpus, gpus_here)
+        saved_gpus = _guess_job_gpus(old_node_gpus, gpus_here)
     else:
         saved_gpus = [gpu for gpu in old_node_gpus if gpu.uuid in job_uuids]
 
@@ -142,7 +166,11 @@ def _replacements(metadata: MetadataParts, gpus_here: Sequence[GpuDevice]) -> di
             *failures,
         ]
         if job_uuids is None:
-            evidence.append(guess_evidence(old_node_gpus))
+            used = sum(gpu.needed > 0 for gpu in old_node_gpus)
+            evidence.append(
+                "an older release made this snapshot, which lists all GPUs of its node; "
+                f"{used} of those GPUs held the job's memory"
+            )
         raise GpusDifferError(evidence=evidence)
     _refuse_unfit(saved_gpus, gpus_here, pairs)
     return pairs

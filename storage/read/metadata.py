@@ -9,8 +9,7 @@ from typing import Any
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, ManifestDamagedError
-from cw_snapshot.storage.format import manifest
-from cw_snapshot.storage.format.manifest import MAX_MANIFEST_SIZE, ManifestRef
+from cw_snapshot.storage.format.manifest import MAX_MANIFEST_SIZE, ManifestRef, decode_metadata
 
 
 def load_metadata(repository: Repository, ref: ManifestRef) -> Mapping[str, Any]:
@@ -30,6 +29,4 @@ def _read(repository: Repository, name: str) -> Mapping[str, Any]:
     data = layout.read_verified(
         repository.backend, name, limit=MAX_MANIFEST_SIZE, damaged=ManifestDamagedError
     )
-    # `decode_metadata` is not imported by name. An agent that was upgraded while it ran has an older
-    # `manifest` module without it, and must still be able to import this file.
-    return manifest.decode_metadata(data, name, repository.cipher)
+    return decode_metadata(data, name, repository.cipher)

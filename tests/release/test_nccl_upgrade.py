@@ -1,4 +1,4 @@
-"""Jobs with NCCL that an earlier release has started or taken."""
+"""Jobs with NCCL that an earlier release has started or saved."""
 
 from __future__ import annotations
 
@@ -37,16 +37,18 @@ def start_jobs_with(before: Command, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def job(before: Command, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
     start_jobs_with(before, monkeypatch)
-    engine.environment["FAKE_NCCL_VERSION"] = "22907"
     with nccl_job(engine, monkeypatch) as made:
         yield made
 
 
-def test_one_that_would_lose_its_plugin_is_refused(job: NcclJob) -> None:
-    job.use_plugin()
+def test_one_with_an_outdated_library_is_restored_but_not_taken(job: NcclJob, before: Command) -> None:
     job.start("dp", 1)
-    job.take_fails(3, "unloads its net plugin")
+    job.take_fails(3, "libcwnccl.so is too old", "start the job again")
     job.trains()
+    before("take --gpu --stop", JOB)
+    job.restore()
+    job.take_fails(3, "libcwnccl.so is too old")
+    job.ends_well()
 
 
 @real_nccl.needed

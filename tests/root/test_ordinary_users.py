@@ -77,18 +77,19 @@ def dead_restore(folder: str, pid: int) -> str:
 @pytest.mark.slow
 def test_only_roots_work_folders_are_repaired(engine: Engine, machine: Machine) -> None:
     bystander, half_restored = sleeper(engine), sleeper(engine)
-    machine.shell(dead_restore("cw-snapshot.older-version", half_restored))
-    machine.shell(dead_restore("unrelated", bystander))
-    machine.shell("ln -s unrelated cw-snapshot.link; mkdir -m 700 cw-snapshot-0", *AS_USER)
+    machine.shell("mkdir -m 700 cw-snapshot-0-roots")
+    machine.shell(dead_restore("cw-snapshot-0-roots/cw-snapshot.dead", half_restored))
+    machine.shell(dead_restore("cw-snapshot.unrelated", bystander))
+    machine.shell("ln -s . cw-snapshot-0-link; mkdir -m 700 cw-snapshot-0", *AS_USER)
     forged = ("cw-snapshot.forged", "cw-snapshot-0/cw-snapshot.forged")
     for folder in forged:
         machine.shell(dead_restore(folder, bystander), *AS_USER)
     done = machine.take()
     assert alive(bystander)
     assert done.code == 0, done.err
-    assert all((machine.shm / folder / "guard").exists() for folder in (*forged, "unrelated"))
+    assert all((machine.shm / folder / "guard").exists() for folder in (*forged, "cw-snapshot.unrelated"))
     eventually("root's own is repaired", lambda: not alive(half_restored))
-    assert not (machine.shm / "cw-snapshot.older-version").exists()
+    assert not (machine.shm / "cw-snapshot-0-roots/cw-snapshot.dead").exists()
 
 
 @pytest.mark.slow

@@ -35,7 +35,6 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
-# A running agent of release 56b7c01c loads this module after an upgrade, but can't load `access.owner`.
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.files.access.owner import OwnerAccess
     from cw_snapshot.snapshot.tree_metadata import MetadataParts, TreeMetadata

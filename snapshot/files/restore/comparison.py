@@ -20,17 +20,17 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
-from cw_snapshot.legacy.file_records import digest_may_be_late
 from cw_snapshot.snapshot.files import databases, locked_files
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.contents import on_tmpfs
-from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, FileKind, kind_of
+from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, FileKind, kind_of, temporary_kind
 from cw_snapshot.snapshot.files.library_builds import STORED_LIBRARIES
 from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primary_record
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FileDecision, FilePolicy, decide
 from cw_snapshot.snapshot.files.restore.suggestions import with_suggestions
 from cw_snapshot.snapshot.files.take import at_rest, whole_digests
 from cw_snapshot.snapshot.files.take.file_capture import FULL_DIGEST_BYTES, current_name, digest
+from cw_snapshot.snapshot.files.take.mtimes import SECOND
 from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, stat_path
@@ -133,6 +133,19 @@ def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
     return ""
 
 
+def _digest_may_be_late(record: FileRecord, file_stat: os.stat_result) -> bool:
+    """Return whether a file's recorded hash may cover bytes that the job wrote after the snapshot. Older
+    versions hashed a file with a temporary name whatever its mtime, and trusted mtimes of whole seconds.
+    """
+    digest_is_exact = record.carried or record.settled or not record.in_place
+    if digest_is_exact:
+        return False
+    if temporary_kind(record):
+        return True
+    has_whole_second_mtime = record.mtime_ns % SECOND == 0
+    return has_whole_second_mtime and file_stat.st_size > record.size
+
+
 def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
     """Return whether a regular file still begins with the bytes that it had at the snapshot; None if that is
     unknown.
@@ -143,7 +156,7 @@ def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
     file_stat = file.stat
     if not record.digest or file_stat.st_size < record.size:
         return None
-    digest_is_weak = record.sampled or digest_may_be_late(record, file_stat)
+    digest_is_weak = record.sampled or _digest_may_be_late(record, file_stat)
     same_mtime_and_size = file_stat.st_mtime_ns == record.mtime_ns and file_stat.st_size == record.size
     proven_by_mtime = record.mtime_is_reliable and same_mtime_and_size
     # A streamed file may be too large to hash at every check.

@@ -336,6 +336,17 @@ def from_metadata(metadata: TreeMetadata) -> list[RequiredPath]:
     if "places" in metadata:
         tmpdirs = tmpdirs_of(metadata)
         return [RequiredPath.from_json(place).with_tmpdirs(tmpdirs) for place in metadata["places"]]
-    from cw_snapshot.legacy.file_records import places_of  # it imports this module
+    return _derived_places(metadata)
 
-    return places_of(metadata)
+
+def _derived_places(metadata: TreeMetadata) -> list[RequiredPath]:
+    """Derive the paths that criu needs from an older snapshot, which names only folders and sockets."""
+    by_path = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
+    uid = metadata["processes"][0].get("uid", 0)
+    for socket in metadata["sockets"]:
+        if not socket["local"].startswith("/"):
+            continue
+        parent = str(PurePosixPath(resolved_socket_path(socket["local"], uid)).parent)
+        if socket["kind"] == "unix" and is_volatile(parent):  # whether criu needs it is not known
+            by_path.setdefault(parent, RequiredPath(parent, PathKind.ABOVE, uid=uid, made=True))
+    return list(by_path.values())

@@ -4,8 +4,7 @@ which they set up a communicator. It listens and connects as they would, in thei
 Each node opens test listeners (:func:`listening`), tries those of other nodes
 (:meth:`BootstrapGroup.reachable_nics`), and tells its ranks which NIC to use (:meth:`BootstrapGroup.bind`).
 
-A *status* is the report of libcwnccl.so, our wrapper of NCCL, about one rank. If it has no `address`, the
-wrapper is an older one, which can neither report its bootstrap address nor bind to another.
+A *status* is the report of libcwnccl.so, our wrapper of NCCL, about one rank.
 """
 
 from __future__ import annotations
@@ -23,8 +22,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from ipaddress import ip_address
 
-from cw_snapshot.legacy.nccl_wrappers import guess_bootstrap_address
-from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks, settings_of
+from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns
@@ -82,7 +80,7 @@ class BootstrapGroup:
         """Make these ranks set up their future NCCL communicators over the NIC `nic`; "" means the address
         that NCCL originally chose.
         """
-        ranks = NcclRanks(status["pid"] for status in self.statuses if "address" in status)
+        ranks = NcclRanks(status["pid"] for status in self.statuses)
         ranks.send(f"bind {self.listeners[nic][0]}" if nic else "bind")
 
 
@@ -97,23 +95,16 @@ def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
         if not status["comms"]:
             continue
         with suppress(ValueError):  # the rank has no valid address
-            address = ip_address(_bootstrap_address(status))
+            address = ip_address(status.get("address", ""))
             if not address.is_link_local:
                 groups[procfs.namespace(status["pid"], "net"), str(address)].append(status)
     with ExitStack() as stack:
         yield [_listen(ranks, address, stack) for (_, address), ranks in groups.items()]
 
 
-def _bootstrap_address(status: NcclStatus) -> str:
-    """Return the IP address at which a rank's NCCL listens to set up communicators."""
-    if "address" in status:
-        return str(status["address"])
-    return guess_bootstrap_address(status["pid"])
-
-
 def nic_filter(status: NcclStatus) -> str:
     """Return the NICs that a rank may use, in the syntax of NCCL_SOCKET_IFNAME."""
-    settings = settings_of(status)
+    settings = status["settings"]
     return settings.get("CWSNAP_NET_IFNAME") or settings.get("NCCL_SOCKET_IFNAME") or _DEFAULT_NIC_FILTER
 
 

@@ -86,13 +86,11 @@ def refusals_of(status: NcclStatus) -> list[str]:
     return [str(name) for name in status["refusals"] if name != GRAPHS or not can_keep(status)]
 
 
-def settings_of(status: NcclStatus) -> Mapping[str, str]:
-    """Return NCCL's environment variables in a process. An older version of our libcwnccl.so does not report
-    them: then return those that the process started with.
+def is_outdated(status: NcclStatus) -> bool:
+    """Return whether a process has a wrapper of release 56b7c01c or older. It can be restored, but reports
+    too little for the checks of a take.
     """
-    if "settings" in status:
-        return dict(status["settings"])
-    return initial_environment(status["pid"])
+    return "connects" not in status
 
 
 def initial_environment(pid: int) -> dict[str, str]:

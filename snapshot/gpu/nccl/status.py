@@ -102,4 +102,4 @@ class NcclStatus(TypedDict, total=False):
 FIRST_FIELDS = frozenset({"state", "why", "busy", "comms", "counts", "refusals", "verbs"})
 """The fields that every version of the library reports."""
 NEWER_FIELDS = frozenset({"connects", "release", "settings", "address"})
-"""The fields that came together with `connects`."""
+"""The fields that came together with `connects`. A take needs them; a restore does not."""

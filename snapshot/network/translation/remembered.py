@@ -71,18 +71,14 @@ class UnavailableError(Exception):
     """This node can't translate addresses for one tree alone. The text says why."""
 
 
-def usable_targets(targets: Mapping[str, str], arrived_at: Collection[str]) -> dict[str, str]:
+def usable_targets(targets: Mapping[str, str]) -> dict[str, str]:
     """Return a job's redirections as a node must install them. Pure.
 
     Suppose that the address A leads to B, and one port of B leads to C. A call for that port of A would be
     translated twice, by our program and then by nftables, and end at C. So that port of A gets an nftables
     rule of its own, to B, and the program leaves it alone.
-
-    :param arrived_at: addresses that trees have just got, and that must no longer be redirected as a whole. A
-        coordinator of the older release 56b7c01c still sends `tcp ADDRESS 0` for them, so we drop that here.
     """
-    stale = {f"tcp {address} 0" for address in arrived_at}
-    usable = {target: new for target, new in targets.items() if target not in stale}
+    usable = dict(targets)
     for kind in _CALLS:
         ports_by_address: dict[str, list[int]] = {}
         for address, port, _ in _single_ports(usable, kind):

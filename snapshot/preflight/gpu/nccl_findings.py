@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, can_keep, refusals_of
+from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, can_keep, is_outdated, refusals_of
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.gpu.offer import DECLINED
 from cw_snapshot.snapshot.images.metadata import describe
@@ -99,7 +99,9 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
         return finding.pid in rank_pids and finding.code in _RESOLVED_BY_TEARDOWN | _JUDGED_BY_STATUS
 
     feature_refusals = [_feature_refusal(status, name) for status in statuses for name in refusals_of(status)]
-    reported = [*nccl_settings.findings(statuses), *network_findings.findings(statuses)]
+    feature_refusals += [_outdated_refusal(status) for status in statuses if is_outdated(status)]
+    checkable = [status for status in statuses if not is_outdated(status)]
+    reported = [*nccl_settings.findings(checkable), *network_findings.findings(checkable)]
     remaining = [finding for finding in findings if not is_resolved(finding)]
     return [*feature_refusals, *rdma_refusals, *reported, *remaining]
 
@@ -128,6 +130,19 @@ def predict_not_kept(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
         if has_obstacle and not refusals_of(status):
             first_pid_by_obstacle.setdefault(status["keep"]["obstacle"][:200], status["pid"])
     return check_kept([f"pid {pid}: {obstacle}" for obstacle, pid in first_pid_by_obstacle.items()])
+
+
+def _outdated_refusal(status: NcclStatus) -> Finding:
+    return Finding(
+        "nccl-feature",
+        Severity.REFUSAL,
+        "the job's libcwnccl.so is too old for a take: it does not report NCCL's address and variables, so "
+        "we can't check that its communicators would come back",
+        f"pid {status['pid']} has the library of cw-snapshot 0.2.0 (56b7c01c) or older",
+        "start the job again from its own checkpoint, with this version's `--gpu`. Its snapshots can still "
+        "be restored, but they bring the old library back",
+        variant="outdated-library",
+    )
 
 
 def _feature_refusal(status: NcclStatus, feature: str) -> Finding:

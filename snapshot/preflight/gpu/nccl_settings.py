@@ -19,10 +19,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
 
-from cw_snapshot.legacy import nccl_wrappers
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore, settings_that_lose_job
-from cw_snapshot.snapshot.gpu.nccl.control import settings_of
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.deleted_names import original_path
@@ -41,14 +39,13 @@ _POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
 
 def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
     """Yield the findings about the running ranks that have reported these statuses."""
-    nccl_versions: dict[tuple[str, int], int] = {}
     for status in statuses:
         who = f"pid {status['pid']}"
-        settings = settings_of(status)
+        settings = status["settings"]
         if status["comms"]:
-            yield from check_environment(nccl_wrappers.checked_variables(status["pid"], settings), f"{who} ")
+            yield from check_environment(settings, f"{who} ")
         with suppress(procfs.ProcessGoneError):
-            plugin = _lost_plugin(status, settings, nccl_versions)
+            plugin = _lost_plugin(status, settings)
             if plugin:
                 yield Finding(
                     "nccl-plugin",
@@ -105,9 +102,6 @@ def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:
 
 def _why_connects_lazily(status: NcclStatus, settings: Mapping[str, str]) -> str:
     """Return why a rank's recreated communicators would connect only in their first calls; else ""."""
-    wrapper_can_connect = status.get("connects")
-    if not wrapper_can_connect:
-        return "has an older libcwnccl.so"
     repeats_collectives = "simulates" in status
     if repeats_collectives:
         return ""
@@ -120,32 +114,24 @@ def _why_connects_lazily(status: NcclStatus, settings: Mapping[str, str]) -> str
     )
 
 
-def _lost_plugin(
-    status: NcclStatus, settings: Mapping[str, str], nccl_versions: dict[tuple[str, int], int]
-) -> str:
+def _lost_plugin(status: NcclStatus, settings: Mapping[str, str]) -> str:
     """Return the path of a process's NCCL net plugin if NCCL would unload it when a take destroys the
     communicators, and not find it again; else "".
-
-    :param nccl_versions: a cache that this call fills: the version of each NCCL library, by device and inode.
     """
     ref_count = settings.get("NCCL_NET_PLUGIN_REF_COUNT", "")
     # With a positive count, NCCL never unloads the plugin.
     if _POSITIVE.match(ref_count):
         return ""
-    pid = status["pid"]
-    files = {
-        PurePosixPath(original_path(mapping.name)): mapping
-        for mapping in procfs.mappings(pid)
+    files = [
+        PurePosixPath(original_path(mapping.name))
+        for mapping in procfs.mappings(status["pid"])
         if mapping.inode
-    }
-    if nccl_wrappers.may_lack_plugin_choice(status, settings):
-        plugin = nccl_wrappers.plugin_named_later(pid, files, settings)
-    else:
-        plugin = _named_plugin(files, settings.get("NCCL_NET_PLUGIN", ""))
+    ]
+    plugin = _named_plugin(files, settings.get("NCCL_NET_PLUGIN", ""))
     if not plugin:
         return ""
 
-    nccl_version = status.get("release") or nccl_wrappers.mapped_version(pid, files, nccl_versions)
+    nccl_version = status["release"]
     if not nccl_version:  # an unknown version may be one that forgets its plugin
         return plugin
     # A positive count has returned above, so a count that is set allows NCCL to unload the plugin.

@@ -25,7 +25,7 @@ batch of up to 252 that it copies from a process of the job at a time (criu/para
 _OUTSIDE = (unix.REFUSED, unix.CLOSED)
 _SCANS = 3
 _SCAN_INTERVAL = timedelta(milliseconds=100)
-# Both have one code, by which a coordinator of any release drops those about connections within the job.
+# Both have one code, by which the coordinator drops those about connections within the job.
 _IDLE = Finding(
     TCP_OUTSIDE, Severity.WARNING, "a connection to a process outside the job: after a restore it is reset"
 )
@@ -92,5 +92,4 @@ def outside_finding(holder: str, connection: TcpConnection) -> Finding:
     """Return the finding about a connection that leaves the tree. `holder` names its process and fd."""
     finding = as_variant("idle", _IDLE) if connection.idle else _IN_TRANSFER
     ends = "{}:{} {}:{}".format(*connection.local, *connection.remote)
-    # An older coordinator reads the ends from the last three words of the evidence.
     return replace(finding, target=ends, evidence=f"{holder} {connection}")

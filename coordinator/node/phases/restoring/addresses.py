@@ -49,7 +49,7 @@ def translate_addresses(
     with network_of(into):
         for interface_addresses in netns.addresses().values():
             local_addresses.update(interface_addresses)
-    targets = remembered.usable_targets(addresses.former, set(addresses.peers.values()))
+    targets = remembered.usable_targets(addresses.former)
     entries = remembered.entries_for(targets, addresses.own, local_addresses, nat_has_ports=False)
     nat = False
     if entries:

@@ -40,9 +40,9 @@ def test_after_a_restore_single_ports_need_no_nat():
 
 
 def test_no_call_is_translated_twice():
-    targets = {A: B, f"tcp {B} 80": C, f"tcp {D} 0": A}
-    assert usable_targets(targets, {D}) == {A: B, f"tcp {B} 80": C, f"tcp {A} 80": B}
-    assert usable_targets({A: B, f"udp {B} 53": C}, ()) == {A: B, f"udp {B} 53": C, f"udp {A} 53": B}
+    targets = {A: B, f"tcp {B} 80": C}
+    assert usable_targets(targets) == {A: B, f"tcp {B} 80": C, f"tcp {A} 80": B}
+    assert usable_targets({A: B, f"udp {B} 53": C}) == {A: B, f"udp {B} 53": C, f"udp {A} 53": B}
 
 
 def types_of(body: bytes, names: bytes = b"\0task\0pid\0") -> KernelTypes:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,13 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from cw_snapshot.legacy import nccl_wrappers
+from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
-from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
+from cw_snapshot.snapshot.gpu.nccl.status import NEWER_FIELDS, NcclStatus
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings, nccl_settings
 
 MAPS = """import mmap, sys
@@ -27,14 +24,16 @@ NAMED = {"NCCL_NET_PLUGIN": "ofi"}
 
 @contextmanager
 def rank(folder: Path, release: str, plugin: str, variables: dict[str, str]) -> Iterator[NcclStatus]:
-    """A process that has these files mapped, and its status as an older library gives it."""
+    """A process that has these files mapped, and its status."""
     files = [folder / name for name in ("libnccl.so.2", plugin) if name]
     for file in files:
-        file.write_text(f"\0NCCL version {release}+cuda12.4\0")
+        file.write_text("a library")
     command, pipe = [sys.executable, "-IS", "-c", MAPS, *map(str, files)], subprocess.PIPE
     with subprocess.Popen(command, env=variables, stdin=pipe, stdout=pipe) as process:
         assert process.stdout and process.stdout.readline()
-        yield {"pid": process.pid, "verbs": False, "refusals": [], "comms": [{"size": 2}]}
+        number = int("{}{:02}{:02}".format(*map(int, release.split("."))))
+        first_fields = {"pid": process.pid, "verbs": False, "refusals": [], "comms": [{"size": 2}]}
+        yield first_fields | {"connects": True, "release": number, "settings": variables, "address": ""}
 
 
 def codes(status: NcclStatus) -> list[str]:
@@ -61,34 +60,27 @@ def codes(status: NcclStatus) -> list[str]:
 def test_who_would_lose_a_plugin(
     tmp_path: Path, release: str, plugin: str, variables: dict[str, str], lost: bool
 ) -> None:
-    with rank(tmp_path, release, plugin, variables) as old:
-        number = int("{}{:02}{:02}".format(*map(int, release.split("."))))
-        new = old | {"connects": True, "release": number, "settings": variables}
-        assert ["nccl-plugin" in codes(status) for status in (old, new)] == [lost, lost]
+    with rank(tmp_path, release, plugin, variables) as status:
+        assert ("nccl-plugin" in codes(status)) == lost
 
 
 def test_a_plugin_that_was_named_after_the_start(tmp_path: Path) -> None:
-    with rank(tmp_path, "2.29.7", "libnccl-net-ofi.so", {}) as old:
-        assert "nccl-plugin" in codes(old)
-        (tmp_path / "libnccl-net.so").symlink_to("libnccl-net-ofi.so")
-        assert "nccl-plugin" not in codes(old)
-        assert "nccl-plugin" in codes(old | {"connects": True, "release": 22907, "settings": NAMED})
+    with rank(tmp_path, "2.29.7", "libnccl-net-ofi.so", {}) as status:
+        assert "nccl-plugin" in codes(status | {"settings": NAMED})
 
 
 def test_who_would_connect_late(tmp_path: Path) -> None:
-    with rank(tmp_path, "2.30.7", "", {}) as old:
-        new = old | {"connects": True, "settings": {}}
-        assert codes(old) == codes(new) == ["nccl-connect"]
-        assert not codes(new | {"settings": for_snapshots("job", 0, {})})
-        assert not codes(old | {"comms": [{"size": 1}]})
+    with rank(tmp_path, "2.30.7", "", {}) as status:
+        assert codes(status) == ["nccl-connect"]
+        assert not codes(status | {"settings": for_snapshots("job", 0, {})})
+        assert not codes(status | {"comms": [{"size": 1}]})
 
 
-@settings(max_examples=30, deadline=None, derandomize=True, database=None)
-@given(st.binary(max_size=40), st.integers(0, 40))
-def test_the_release_is_found_across_blocks(noise: bytes, back: int) -> None:
-    before = bytes((4 << 20) - back - len(noise)) + noise
-    assert nccl_wrappers.release_in(io.BytesIO(before)) == 0
-    assert nccl_wrappers.release_in(io.BytesIO(before + b"NCCL version 2.29.7+cuda12.4")) == 22907
+def test_a_library_that_reports_too_little_is_refused_even_with_force(tmp_path: Path) -> None:
+    with rank(tmp_path, "2.30.7", "", for_snapshots("job", 0, {})) as status:
+        outdated = {name: value for name, value in status.items() if name not in NEWER_FIELDS}
+        [refusal] = remaining_refusals(nccl_findings.before_teardown([], [status, outdated]), force=True)
+    assert "libcwnccl.so is too old" in refusal.what and "start the job again" in refusal.fix
 
 
 def test_a_start_warns_of_a_plugin_that_may_be_lost() -> None:
@@ -108,17 +100,14 @@ def test_a_start_warns_of_a_plugin_that_may_be_lost() -> None:
         ({}, {"NCCL_NVLS_ENABLE": "off"}, Severity.REFUSAL),
         ({}, {"NCCL_HOSTID": ""}, Severity.WARNING),
         ({"NCCL_NVLS_ENABLE": "1"}, {"NCCL_NVLS_ENABLE": " 00"}, None),
-        ({"NCCL_NVLS_ENABLE": "1"}, None, Severity.REFUSAL),
-        ({}, None, None),
     ],
 )
 def test_variables_are_judged_as_nccl_has_read_them(
-    tmp_path: Path, at_start: dict[str, str], as_read: dict[str, str] | None, severity: Severity | None
+    tmp_path: Path, at_start: dict[str, str], as_read: dict[str, str], severity: Severity | None
 ) -> None:
-    """:param as_read: None for an older library, which does not report these variables."""
     usual = for_snapshots("job", 0, {})
     with rank(tmp_path, "2.30.7", "", usual | at_start) as status:
-        status["settings"] = {} if as_read is None else usual | as_read
+        status["settings"] = usual | as_read
         stale = Finding("nccl-environment", Severity.WARNING, "by /proc", pid=status["pid"])
         found = nccl_findings.before_teardown([stale], [status])
     assert [one.severity for one in found if one.code == "nccl-environment"] == (

@@ -33,7 +33,7 @@ def parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def left(parent: Path) -> Path:
     """The work folder of an operation on the tree of `ROOT` whose command and guard have died."""
-    folder = parent / "cw-snapshot.dead"
+    folder = work_folder.private_base_folder() / "cw-snapshot.dead"
     folder.mkdir(mode=0o700)
     (folder / "guard").write_text(f"cw-guard 1\ntake\nguard {procfs.pid_max()} 1\nroot {ROOT} 1\n")
     return folder

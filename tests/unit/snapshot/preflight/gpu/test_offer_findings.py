@@ -8,6 +8,8 @@ from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.snapshot.gpu.offer import offered
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings, offer_findings
 
+_REPORTED = {"connects": True, "release": 23007, "settings": {}, "address": ""}
+
 
 def findings(environment, *, has_library=True, gpus=1):
     mappings = [SimpleNamespace(name="/opt/libcwnccl.so")] * has_library
@@ -35,7 +37,7 @@ def test_only_a_process_that_may_have_peers_is_refused(environment, has_library,
 def test_the_refusal_ends_with_the_trees_first_communicator(monkeypatch):
     monkeypatch.setattr(nccl_findings.nccl_settings, "findings", lambda _: [])
     undecided = findings({"WORLD_SIZE": "2"})
-    rank = {"pid": 8, "comms": [], "refusals": [], "verbs": False}
+    rank = {"pid": 8, "comms": [], "refusals": [], "verbs": False, **_REPORTED}
     assert nccl_findings.before_teardown(undecided, []) == undecided
     assert nccl_findings.before_teardown(undecided, [rank]) == []
 
@@ -55,5 +57,12 @@ def test_a_restore_does_not_miss_the_offered_variables():
 def test_a_rank_that_only_ends_steps_has_not_decided(monkeypatch):
     monkeypatch.setattr(nccl_findings.nccl_settings, "findings", lambda _: [])
     undecided = findings({"WORLD_SIZE": "2"})
-    rank = {"pid": 8, "comms": [], "refusals": [], "verbs": False, "offer": {"decision": "open", "added": ""}}
+    rank = {
+        "pid": 8,
+        "comms": [],
+        "refusals": [],
+        "verbs": False,
+        **_REPORTED,
+        "offer": {"decision": "open", "added": ""},
+    }
     assert nccl_findings.before_teardown(undecided, [rank]) == undecided

@@ -98,6 +98,7 @@ def test_the_fix_for_graphs_names_the_framework_that_runs() -> None:
     assert "disable_cuda_graphs" in fix and "--enforce-eager" not in fix
     assert "--enforce-eager" in framework_switches.against_graphs(["python", "train.py"])
     status = {"pid": os.getpid(), "verbs": False, "refusals": ["NCCL calls in a CUDA graph"], "comms": []}
+    status |= {"connects": True, "release": 23007, "settings": {}, "address": ""}
     # This process may have loaded our net plugin for an earlier test, which gives another finding.
     [finding] = (one for one in nccl_findings.before_teardown([], [status]) if one.code == "nccl-feature")
     assert finding.fix.startswith("turn CUDA graphs off")
