@@ -194,12 +194,12 @@ def main(arguments: Sequence[str]) -> int:
     frames = FramedSocket(socket.socket(fileno=int(fd)))
     raise_descriptor_limit()
     ignore_signals()  # it exits cleanly when its agent does
+    caller = frames.receive(wire.ToNode())  # the agent first says who calls
     message = frames.receive(wire.ToNode())
-    if message is not None and message.reply:  # the agent first says who calls, unless it is an older one
-        act_for(json.loads(message.reply))
-        message = frames.receive(wire.ToNode())
-    if message is None or message.WhichOneof("body") != "begin":
+    if caller is None or message is None or message.WhichOneof("body") != "begin":
         return 2
+    act_for(json.loads(caller.reply))
+
     begin = message.begin
     set_thread_operation(begin.operation)
     kind = "plan" if service.is_plan(begin) else begin.WhichOneof("kind").replace("move", "migrate")

@@ -163,7 +163,7 @@ def test_only_the_recorded_and_the_target_nodes_must_answer(machines):
     ],
 )
 def test_a_recovery_that_wakes_up_changes_nothing(machines, undisturbed, moment):
-    """The job is incarnation 0, which older agents can't tell from the others when they end it."""
+    """The job is incarnation 0, whose end must not stand for that of any incarnation."""
     a, b, _ = machines
     a.train("n1,n2", run=RANKS)
     a.take(*PATIENT)

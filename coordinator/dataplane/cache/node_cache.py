@@ -53,8 +53,7 @@ _TOTAL = ".total"
 """The name of the file with the cache's running total: bytes, as 8 bytes in little-endian order.
 
 Space is added before it is used, so the total is never too low, whoever is killed. Without the file the cache
-is counted anew. It is deleted whenever an entry is opened or removed. The next count then also includes the
-files of older releases, which keep no total.
+is counted anew. It is deleted whenever an entry is opened or removed.
 """
 _TOTAL_BYTES = 8
 _OBJECT = re.compile(
