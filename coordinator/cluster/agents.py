@@ -118,16 +118,6 @@ class NodeCertificateError(NodeUnreachableError):
     code = "node-certificate"
 
 
-class AgentTooOldError(CwError):
-    """The agent of node {node} is too old for this command.
-
-    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
-    """
-
-    code = "agent-too-old"
-    exit_code = ExitCode.REFUSED
-
-
 @dataclass(frozen=True, slots=True)
 class Cluster:
     """The agents' addresses and our TLS identity."""
@@ -482,11 +472,6 @@ class AgentClient:
         unreachable = NodeUnreachableError(node=self.node, address=self.address, why=_failure_reason(details))
         unreachable.timed_out = code is grpc.StatusCode.DEADLINE_EXCEEDED or "Deadline Exceeded" in details
         return unreachable
-
-
-def is_too_old(error: CwError) -> bool:
-    """Return whether an agent's error only says that its release does not know the question."""
-    return error.code in (AgentTooOldError.code, "unknown-topic")
 
 
 def _failure_reason(details: str) -> str:

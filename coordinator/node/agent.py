@@ -220,7 +220,6 @@ class Agent:
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
         trees_here = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
         return wire.NodeFacts(
-            protocol=service.PROTOCOL,
             version=self._build.version,
             commit=self._build.commit,
             node=self._node,

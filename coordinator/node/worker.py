@@ -22,6 +22,7 @@ from datetime import timedelta
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
@@ -39,6 +40,7 @@ from cw_snapshot.coordinator.host.resource_limits import (
 )
 from cw_snapshot.coordinator.host.signals import ignore_signals
 from cw_snapshot.coordinator.node import spawner
+from cw_snapshot.coordinator.node.leftover_helpers import AGENT_VERSION
 from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.wire_checks import check_begin
@@ -58,6 +60,7 @@ from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.requester import act_for
 from cw_snapshot.errors import CwError
+from cw_snapshot.errors.versions import UNSTATED_VERSION, VersionDiffersError
 from cw_snapshot.snapshot.criu import binary, images
 from cw_snapshot.snapshot.native import bundle_dir
 from cw_snapshot.storage.backends.urls import open_backend
@@ -180,6 +183,13 @@ def _load_criu_messages() -> None:
             images.message("pagemap", "pagemap_entry")
 
 
+def _refuse_agent_of_other_version(node: str) -> None:
+    """An agent that was not restarted after an upgrade starts its workers from the new files."""
+    agents_version = os.environ.get(AGENT_VERSION, UNSTATED_VERSION)
+    if agents_version != this_build().version:
+        raise VersionDiffersError(versions={node: agents_version}, ours=this_build().version)
+
+
 def main(arguments: Sequence[str]) -> int:
     """The worker's entry point. Exits with 0 even if the operation failed, because the error has been sent to
     the coordinator.
@@ -206,6 +216,7 @@ def main(arguments: Sequence[str]) -> int:
     phases = from_wire(begin).phases
     worker = OperationWorker(frames, BarrierParticipant(begin.epoch, node, phases))
     try:
+        _refuse_agent_of_other_version(node)
         check_begin(begin)
         settings = load_settings(os.environ, {})
         refuse_low_limits()

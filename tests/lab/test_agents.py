@@ -5,27 +5,31 @@ from __future__ import annotations
 import json
 import os
 import signal
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
+from cw_snapshot._system.build import Build, this_build
 from cw_snapshot.coordinator.cluster.agents import (
     AgentClient,
     Cluster,
     NodeUnreachableError,
 )
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.config.cluster_file import ClusterFileError
 from cw_snapshot.coordinator.node import agent
 from cw_snapshot.coordinator.node.agent import NotCoordinatorError
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.transport import PhaseAnswer, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
+from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.errors.versions import VersionDiffersError
 from cw_snapshot.lab import agents, labs
 from cw_snapshot.lab.labs import Lab
 from tests.lab.conftest import MakeLab
@@ -139,17 +143,29 @@ def test_addresses_that_are_none(tmp_path: Path, address: object) -> None:
     assert Cluster.load(path).nodes == {"n1": "[fd00::1]:7431"}
 
 
-def test_an_operation_of_a_newer_coordinator_is_refused(make_lab: MakeLab) -> None:
-    begin = wire.Begin(epoch=1, operation="op", job="j", protocol=service.PROTOCOL + 1)
-    with Cluster.load(make_lab(nodes=1, nics=1).cluster_file).connect(["n1"]) as clients:
-        error = refused(clients["n1"], begin)
-    assert isinstance(error, RemoteError)
-    assert (error.code, error.exit_code) == ("newer-protocol", 3)
-    assert "install the same version" in error.fix
+def test_a_caller_of_another_version_only_learns_of_the_node_and_its_leases(make_lab, monkeypatch) -> None:
+    cluster = Cluster.load(make_lab(nodes=1, nics=1).cluster_file)
+    agents_version = this_build().version
+    for module in (service, remote_errors):
+        monkeypatch.setattr(module, "this_build", lambda: Build("9.9.9", ""))
+    monkeypatch.setattr(service, "SERVICE", service.SERVICE.replace(agents_version, "9.9.9"))
+    with cluster.connect(["n1"]) as clients:
+        agent = clients["n1"]
+        assert agent.describe("j").version == agents_version
+        assert agent.ask(topics.RENEWALS, {"jobs": ["j"]}) == {"jobs": {}}
+        errors = ask_all({"end": agent.end_call("j", 0, timedelta()), "job": agent.job_call("j", 0)})
+        errors["operate"] = refused(agent, wire.Begin(epoch=1, operation="op", job="j"))
+        monkeypatch.setattr(service, "SERVICE", service.SERVICE_OF_ALL_VERSIONS)
+        errors |= ask_all({"ask": agent.ask_call(topics.TREES, {"job": "j"})})
+    for error in errors.values():
+        assert isinstance(error, VersionDiffersError), error
+        assert error.message.startswith(
+            f"This is cw-snapshot 9.9.9, but the agent of n1 runs {agents_version}."
+        )
 
 
 def test_a_refusal_arrives_while_the_coordinator_is_writing(make_lab: MakeLab) -> None:
-    begin = wire.Begin(epoch=1, operation="op", job="j", protocol=service.PROTOCOL + 1)
+    begin = wire.Begin(epoch=1, operation="op", job="../j")
     with Cluster.load(make_lab(nodes=1, nics=1).cluster_file).connect(["n1"]) as clients:
         for _ in range(10):
             links = AgentTransport(clients, {"n1": begin})
@@ -158,5 +174,5 @@ def test_a_refusal_arrives_while_the_coordinator_is_writing(make_lab: MakeLab) -
             first = links.inbox.get(timeout=30).what
             links.close()
             assert isinstance(first, PhaseAnswer | StreamEnded) and first.error is not None
-            assert first.error.code == "newer-protocol"
+            assert first.error.code == "usage"
             assert links.inbox.get(timeout=30).what == StreamEnded(None)

@@ -16,8 +16,7 @@ class DescribeRequest(_message.Message):
     def __init__(self, job: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("protocol", "version", "node", "boot_id", "interfaces", "newest_epoch", "running_trees", "restores", "running_jobs", "standbys", "cache", "fence", "commit")
-    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("version", "node", "boot_id", "interfaces", "newest_epoch", "running_trees", "restores", "running_jobs", "standbys", "cache", "fence", "commit")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     BOOT_ID_FIELD_NUMBER: _ClassVar[int]
@@ -30,7 +29,6 @@ class NodeFacts(_message.Message):
     CACHE_FIELD_NUMBER: _ClassVar[int]
     FENCE_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
-    protocol: int
     version: str
     node: str
     boot_id: str
@@ -43,7 +41,7 @@ class NodeFacts(_message.Message):
     cache: bool
     fence: int
     commit: str
-    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., node: _Optional[str] = ..., boot_id: _Optional[str] = ..., interfaces: _Optional[_Iterable[_Union[Interface, _Mapping]]] = ..., newest_epoch: _Optional[int] = ..., running_trees: _Optional[_Iterable[int]] = ..., restores: _Optional[_Iterable[str]] = ..., running_jobs: _Optional[_Iterable[str]] = ..., standbys: _Optional[_Iterable[str]] = ..., cache: bool = ..., fence: _Optional[int] = ..., commit: _Optional[str] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., node: _Optional[str] = ..., boot_id: _Optional[str] = ..., interfaces: _Optional[_Iterable[_Union[Interface, _Mapping]]] = ..., newest_epoch: _Optional[int] = ..., running_trees: _Optional[_Iterable[int]] = ..., restores: _Optional[_Iterable[str]] = ..., running_jobs: _Optional[_Iterable[str]] = ..., standbys: _Optional[_Iterable[str]] = ..., cache: bool = ..., fence: _Optional[int] = ..., commit: _Optional[str] = ...) -> None: ...
 
 class Interface(_message.Message):
     __slots__ = ("name", "addresses")
@@ -252,7 +250,7 @@ class FromNode(_message.Message):
     def __init__(self, vote: _Optional[_Union[Vote, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., question: _Optional[str] = ..., claims_port: _Optional[int] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("epoch", "operation", "job", "repository", "pause_limit_seconds", "take", "restore", "move", "tree", "protocol", "repository_key", "uploads")
+    __slots__ = ("epoch", "operation", "job", "repository", "pause_limit_seconds", "take", "restore", "move", "tree", "repository_key", "uploads")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     OPERATION_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
@@ -262,7 +260,6 @@ class Begin(_message.Message):
     RESTORE_FIELD_NUMBER: _ClassVar[int]
     MOVE_FIELD_NUMBER: _ClassVar[int]
     TREE_FIELD_NUMBER: _ClassVar[int]
-    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     REPOSITORY_KEY_FIELD_NUMBER: _ClassVar[int]
     UPLOADS_FIELD_NUMBER: _ClassVar[int]
     epoch: int
@@ -274,10 +271,9 @@ class Begin(_message.Message):
     restore: BeginRestore
     move: BeginMove
     tree: int
-    protocol: int
     repository_key: bytes
     uploads: int
-    def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ..., uploads: _Optional[int] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., repository_key: _Optional[bytes] = ..., uploads: _Optional[int] = ...) -> None: ...
 
 class BeginTake(_message.Message):
     __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf", "carry_bytes", "gpu_custom_storage", "group", "previous", "digests_connections")

@@ -50,16 +50,6 @@ def message_without_node(error: CwError) -> str:
     return error.plain if isinstance(error, RemoteError) else error.message
 
 
-class NewerProtocolError(CwError):
-    """The coordinator speaks protocol {wanted}, the agent on {node} (cw-snapshot {version}) only {known}.
-
-    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
-    """
-
-    code = "newer-protocol"
-    exit_code = ExitCode.REFUSED
-
-
 def error_document(error: BaseException) -> ErrorJson:
     """Return an error as JSON: the form in which it is sent to other nodes, and in which `--json`
     prints it. That form has no traceback, so an unexpected error is logged here.

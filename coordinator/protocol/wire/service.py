@@ -33,10 +33,6 @@ VERSION = "cw-version"
 SERVICE = f"cw_snapshot.{this_build().version}.Agent"
 SERVICE_OF_ALL_VERSIONS = "cw_snapshot.v1.Agent"
 _LEASE_TOPICS = (topics.LEASE, topics.RENEWALS)
-PROTOCOL = 9
-"""The version of the protocol between coordinators and agents that this release speaks. The comment at the
-top of `agent.proto` says which changes need a higher one.
-"""
 KEEPALIVE = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
@@ -77,27 +73,6 @@ _UNARY: dict[str, tuple[Any, Any]] = {
     "Ask": (wire.Question, wire.Reply),
 }
 """The types of the request and the reply of each method that is not a stream."""
-
-
-# For each feature, the lowest protocol version with which an agent can serve it.
-_FIRST_PROTOCOL = 1
-_GPU_PROTOCOL = 3
-PLAN_PROTOCOL = 4
-MIGRATION_PROTOCOL = 5
-NCCL_PROTOCOL = 5
-CONTAINER_PROTOCOL = 6
-GROUPS_PROTOCOL = 7
-GPU_MIGRATION_PROTOCOL = 8
-ADDRESS_CHANGES_PROTOCOL = 9
-
-
-def needed_protocol(*, gpu: bool) -> int:
-    """Return the protocol version that a take or restore needs. Older agents still run the operations they
-    know.
-
-    :param gpu: the job may use GPUs.
-    """
-    return _GPU_PROTOCOL if gpu else _FIRST_PROTOCOL
 
 
 def is_plan(begin: wire.Begin) -> bool:
