@@ -15,7 +15,7 @@ def upgrade_command(context: CommandContext) -> None:
     """Convert the repository to a large repository, like those that `repo init --large` creates. This copies
     no data, and can't be undone.
 
-    Upgrade cw-snapshot on all machines first (docs/reference/releases.md). The next snapshot of each job
+    Upgrade cw-snapshot on all machines first (docs/guides/upgrading.md). The next snapshot of each job
     stores all its data again. The command is safe to interrupt, to repeat, and to run during snapshots and
     prunes.
 

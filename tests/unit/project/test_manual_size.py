@@ -13,11 +13,11 @@ def test_no_guide_is_long():
     assert {name: count for name, count in WORDS.items() if count > 1500} == {}
 
 
-def test_only_the_pages_on_upgrades_name_older_releases():
+def test_only_the_page_on_upgrades_names_older_releases():
     releases = [folder.name for folder in (PROJECT / "tests/release/golden").iterdir() if folder.is_dir()]
     phrase = r"(older|earlier|previous)\s+(release|agent|command|coordinator|hook)"
     mention = re.compile("|".join([phrase, *releases]), re.IGNORECASE)
     pages = [PROJECT / "README.md", *(PROJECT / "docs").rglob("*.md")]
     naming = {page.name for page in pages if mention.search(page.read_text())}
-    # An error that an older release causes must say so.
-    assert naming - {"errors.md"} == {"upgrading.md", "releases.md"}
+    # An error that an old snapshot or job causes must say so.
+    assert naming - {"errors.md"} == {"upgrading.md"}
