@@ -24,6 +24,10 @@ Comes with its own Python and criu, in /{home}. THIRD-PARTY.md there lists the l
 %postun
 {reload}
 
+%posttrans
+# By now, the old version's files are gone.
+{restart}
+
 %files
 %defattr(-,root,root,-)
 /{home}

@@ -29,8 +29,19 @@ from workshop import (
     write,
 )
 
-# Agents and jobs keep running through an upgrade, so nothing is restarted.
 _RELOAD = "if [ -d /run/systemd/system ]; then systemctl daemon-reload || true; fi"
+_RESTART = """if [ -d /run/systemd/system ]; then
+    systemctl try-restart --no-block cw-snapshot-policy || true
+    leases=$(cw-snapshot settings 2>/dev/null | awk '$1 == "state_dir" { print $2 "/leases" }')
+    if ls "$leases"/*.json >/dev/null 2>&1; then
+        echo "cw-snapshot: this agent witnesses leases. Run start-cluster, or restart such agents one by one"
+    else
+        systemctl try-restart --no-block cw-snapshot-agent || true
+    fi
+fi"""
+"""A service must not load another version's files, so it is restarted. Jobs outlive their agent, but a job
+with a lease is killed if its witnesses are away together, and a site may install on all nodes at once.
+"""
 _APPLETS = "sh cat cp date dirname env grep kill ln ls mkdir mount mv ps readlink rm sleep tail tar"
 
 
@@ -94,8 +105,8 @@ def deb(root: Path, arch: str, work: Path, fast: bool) -> Path:
     _install(root, system, "lib/systemd/system", "vendor-completions")
     size = sum(path.stat().st_size for path in root.rglob("*") if path.is_file()) // 1024
     write(system / "DEBIAN/control", _filled("control", arch=DEBIAN_ARCH[arch], size=size))
-    for script in ("postinst", "postrm"):
-        write(system / "DEBIAN" / script, f"#!/bin/sh\n{_RELOAD}\n", 0o755)
+    write(system / "DEBIAN/postinst", f"#!/bin/sh\n{_RELOAD}\n{_RESTART}\n", 0o755)
+    write(system / "DEBIAN/postrm", f"#!/bin/sh\n{_RELOAD}\n", 0o755)
     compression = ["-Zgzip", "-z1"] if fast else ["-Zxz"]  # Debian 11 can't read zstd
     run("dpkg-deb", "--root-owner-group", *compression, "--build", system, made)
     return made
@@ -105,7 +116,9 @@ def rpm(root: Path, arch: str, work: Path, fast: bool) -> Path:
     system = work / "system"
     _install(root, system, "usr/lib/systemd/system", "site-functions")
     files = sorted(f"/{path.relative_to(system)}" for path in system.glob("usr/**/*cw-snapshot*"))
-    spec = _filled("cw-snapshot.spec", level=1 if fast else 17, reload=_RELOAD, files="\n".join(files))
+    spec = _filled(
+        "cw-snapshot.spec", level=1 if fast else 17, reload=_RELOAD, restart=_RESTART, files="\n".join(files)
+    )
     write(work / "cw-snapshot.spec", spec)
     places = ["--define", f"_topdir {work}", "--dbpath", work / "db", "--buildroot", system]
     run("rpmbuild", "-bb", "--target", f"{arch}-linux", *places, work / "cw-snapshot.spec")

@@ -176,7 +176,7 @@ def systemctl(*words: str) -> None:
         _stop(int(pid_file.read_text()))
     unit = ETCD_UNIT if name == "etcd" else (PROJECT / f"deploy/{name}.service").read_text()
     unit = unit.replace("\\\n", "").replace("%H", os.uname().nodename)
-    unit = unit.replace("/usr/bin/cw-snapshot", f"{sys.prefix}/bin/cw-snapshot")
+    unit = unit.replace("/usr/bin/cw-snapshot", str(shutil.which("cw-snapshot")))
 
     def values(key: str) -> list[str]:
         return re.findall(rf"(?m)^{key}=(.*)", unit)
