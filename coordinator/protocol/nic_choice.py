@@ -105,9 +105,6 @@ class _Ring:
         reports = [group.report for group in self.groups]
         common_nics = set.intersection(*(set(report["listeners"]) for report in reports))
         self.nics = sorted(common_nics - {DEFAULT_NIC})
-        if not all(report["binds"] for report in reports):
-            self.faults.insert(0, "the job's libcwnccl.so is too old to use another NIC")
-            return False
         if not self.nics:
             self.faults.insert(0, "the nodes have no other NIC of the same name that the job may use")
         return bool(self.nics)

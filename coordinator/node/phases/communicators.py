@@ -459,5 +459,4 @@ def _group_json(group: bootstrap_paths.BootstrapGroup) -> RankGroupJson:
         "address": group.address,
         "listeners": group.listeners,
         "token": group.token,
-        "binds": all("address" in status for status in group.statuses),
     }

@@ -145,10 +145,6 @@ class RankGroupJson(TypedDict):
     """The text that this group's test listeners send, so that a node that connects knows it has reached the
     right ranks.
     """
-    binds: bool
-    """True if our preloaded NCCL wrapper (libcwnccl.so) in these ranks can recreate their communicators over
-    another NIC than before. Older wrappers can't.
-    """
 
 
 class QuiesceReport(TypedDict, total=False):

@@ -19,10 +19,10 @@ def cut() -> QuiesceSearch:
     return QuiesceSearch(timedelta(seconds=2), timedelta(seconds=60))
 
 
-def node(name: str, comms: str = "A", nics: tuple[str, ...] = NICS, binds: bool = True) -> Facts:
+def node(name: str, comms: str = "A", nics: tuple[str, ...] = NICS) -> Facts:
     listeners = {nic: [f"{name}/{nic or 'eth0'}", 1] for nic in ("", *nics)}
     site = {"comms": list(comms), "address": f"{name}/eth0", "listeners": listeners, "token": name}
-    return {"sites": [site | {"binds": binds}]}
+    return {"sites": [site]}
 
 
 def choose(
@@ -68,7 +68,6 @@ def test_all_get_the_first_nic_that_connects_all(dead: Any, nic: str, most: int)
     [
         (node("n2"), ("n1/eth0", "n2/eth1", "n1/eth2"), "n1 does not reach n2 at n2/eth2 (eth2)"),
         (node("n2", nics=("ens5",)), ("n1/eth0",), "no other NIC"),
-        (node("n2", binds=False), ("n1/eth0",), "too old"),
     ],
 )
 def test_otherwise_all_refuse(second: Facts, cables: tuple[str, ...], word: str) -> None:
