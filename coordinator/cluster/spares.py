@@ -58,7 +58,7 @@ class NoSpareError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class _SpareHolder:
-    """Who holds a spare. A hold stores one string, which in every release is `job JOB, PROCESS`."""
+    """Who holds a spare. A hold stores one string, which is `job JOB, PROCESS`."""
 
     job: str
     """Empty if the store can't tell, as when a full disk has kept the holder from writing it."""

@@ -5,7 +5,7 @@ the connections in its native code, so a healthy node costs our Python one messa
 `service.WATCH_REPEAT`.
 
 The agent looks at a tree four times a second. gRPC pings each connection twice a second, and waits half a
-second for the answer. If an agent is too old for `Watch`, the policy runner polls each tree twice a second.
+second for the answer.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ _log = logging.getLogger(__name__)
 class TreeWatch:
     """Watches whether the trees of a job stay in the states in which the caller has just seen them.
 
-    If an agent is too old for `Watch`, the watch ends without ever being `complete`, and the caller must
-    poll.
+    Until the watch is `complete`, the caller must ask the agents itself: the first call to each may need
+    several tries, as when thousands of connections open at once.
 
     :param states: the state of each tree, by its number.
     :param on_change: called once, on another thread, when `changed` is set.
@@ -50,24 +50,23 @@ class TreeWatch:
         """The trees whose agents have not yet sent the expected state."""
         self.all_running = all(states[tree].state == wire.JobFacts.RUNNING for tree in self._unconfirmed)
         self.changed = False
-        """Whether a tree's state has changed, or its agent has stopped answering."""
+        """Whether a tree's state has changed, or its agent has stopped answering or refuses."""
         self._open = ExitStack()
         self._clients = self._open.enter_context(cluster.connect(job.nodes, service.QUICK_KEEPALIVE))
         self._tasks: list[asyncio.Task[None]] = []
-        self._given_up = False
         runtime.wait_for(self._start(states))
 
     @property
     def complete(self) -> bool:
         """Whether every agent has answered, so that no change can go unnoticed."""
-        return not self._unconfirmed and not self._given_up
+        return not self._unconfirmed
 
     def covers(self, job: ClusterJob) -> bool:
         """Return whether the watched trees are still those of this record of the job."""
         return (job.incarnation, job.nodes) == (self._job.incarnation, self._job.nodes)
 
     def close(self) -> None:
-        runtime.wait_for(self._give_up())
+        runtime.wait_for(self._cancel())
         self._open.close()
 
     async def _start(self, states: Mapping[int, wire.JobFacts]) -> None:
@@ -76,16 +75,12 @@ class TreeWatch:
             for tree, node in enumerate(self._job.nodes)
         ]
 
-    async def _give_up(self) -> None:
-        """End all calls, and close the connections: an old agent hangs up on pings as frequent as ours."""
-        self._given_up = True
+    async def _cancel(self) -> None:
         for task in self._tasks:
-            if task is not asyncio.current_task():
-                task.cancel()
-        await asyncio.gather(*(client.close() for client in self._clients.values()))
+            task.cancel()
 
     async def _follow(self, client: AgentClient, tree: int, state: wire.JobFacts) -> None:
-        """Watch one tree until its state changes or its agent stops answering, and then report the change."""
+        """Watch one tree until its state changes or its agent is silent or refuses, and report that."""
         query = wire.JobQuery(job=self._job.id, tree=tree)
         patience = (service.WATCH_REPEAT + deadlines.SILENCE).total_seconds()
         while True:
@@ -101,10 +96,10 @@ class TreeWatch:
                 is_refused = isinstance(error, grpc.RpcError) and not isinstance(
                     client.error_of(error), NodeUnreachableError
                 )
-                if is_refused:  # for example by an agent that is too old for `Watch`
-                    await self._give_up()
-                    return
-            await asyncio.sleep(deadlines.NETWORK.total_seconds())  # the caller polls meanwhile
+            # After a refusal too, or the caller's next watch would make a busy loop of it.
+            await asyncio.sleep(deadlines.NETWORK.total_seconds())
+            if is_refused:
+                break
         if not self.changed:
             self.changed = True
             self._on_change()

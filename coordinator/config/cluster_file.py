@@ -38,7 +38,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 SCHEMA = "cw-snapshot/cluster/1"
 STORE_SCHEMA = "cw-snapshot/cluster/2"
-"""The schema of a file with a `store`. Older commands refuse it; they would keep records of their own."""
+"""The schema of a file with a `store`."""
 
 _KEYS = ("schema", *TLS_KEYS, "nodes", "spares", "node_states", "witnesses", "zones", "switches", "store")
 _NODE_NAME = re.compile(r"[^\s/,\0]+")
@@ -257,7 +257,7 @@ class ClusterFileParser(ClusterFieldReader):
         elif document["schema"] not in (SCHEMA, STORE_SCHEMA):
             self.errors.append(f"schema: {quoted(document['schema'])} is neither {SCHEMA} nor {STORE_SCHEMA}")
         elif "store" in document and document["schema"] == SCHEMA:
-            self.errors.append(f'store: needs "schema": "{STORE_SCHEMA}", which older commands refuse')
+            self.errors.append(f'store: needs "schema": "{STORE_SCHEMA}"')
 
     def _parse_nodes(self, value: object) -> dict[str, str]:
         if not isinstance(value, dict):

@@ -72,7 +72,7 @@ def ask_nodes(
 
 
 def describe(clients: Clients, limit: timedelta = CALL_TIMEOUT) -> dict[str, wire.NodeFacts | CwError]:
-    """Ask for the nodes' names and versions, which agents of every release tell."""
+    """Ask for the nodes' names and versions, which agents of another version tell too."""
     request = wire.DescribeRequest()
     timeout = _timeout(clients, limit)
     return ask_at_once(
@@ -111,7 +111,7 @@ def checkups(clients: Clients, limit: timedelta, *, listen: bool) -> dict[str, N
 
 
 def certificates_of(cluster: Cluster) -> dict[str, CertificatesJson]:
-    """Return the certificates of the nodes that answer. Agents that are too old to tell are left out."""
+    """Return the certificates of the nodes that answer."""
     with cluster.connect(list(cluster.nodes)) as clients:
         answers = answered(checkups(clients, CALL_TIMEOUT, listen=False))
     return {node: checkup.answer["certificates"] for node, checkup in answers.items()}

@@ -40,8 +40,6 @@ class LaunchOptions:
     has_jax_peers: bool = False
     """Whether an unchanged job has several trees, and may use JAX, whose heartbeats a restore would miss."""
     zone: str = ""
-    connects_early: bool = True
-    """False if another tree's agent is too old to have NCCL connect the ranks at start-up."""
     is_unchanged: bool = False
     """Whether an administrator has protected the job, not its owner. NCCL's variables are then offered."""
     prepared: Mapping[str, str] = field(default_factory=dict)
@@ -70,8 +68,6 @@ def plan_launch(options: LaunchOptions, environment: Mapping[str, str]) -> dict[
         offer = offered(f"{options.job}-{options.tree}")
         return {**options.prepared, **plan, **offer, OFFERED_JOB: options.job, WANTS_LIBRARIES: "1"}
     gpu_variables = choice.job_variables(options.job, options.tree, plan, options.labels)
-    if not options.connects_early:
-        gpu_variables.pop("NCCL_RUNTIME_CONNECT", None)
     return {**plan, **gpu_variables, WANTS_LIBRARIES: "1"}
 
 

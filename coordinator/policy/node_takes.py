@@ -41,7 +41,7 @@ async def take_on_node(
 ) -> CommandResult | None:
     """Run a take on `rules.take_node`. If this call is cancelled, the take is aborted.
 
-    Return None if the caller is to run the take itself: the agent is too old or does not answer, or the node
+    Return None if the caller is to run the take itself: the agent refuses or does not answer, or the node
     does not reach the cluster store, whose records the caller has copies of.
     """
     question = NodeTakeQuestion(

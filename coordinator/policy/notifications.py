@@ -107,7 +107,6 @@ class TaskNotifier:
             completed = await self.run_hook(hook, run.rules, event)
             if completed.timed_out or completed.code:
                 how = f"took longer than {deadline}" if completed.timed_out else completed.message
-                # Older releases hide this message from users only if it begins with "hook ".
                 return f"hook {hook!r} failed: {how}"
         return ""
 

@@ -15,7 +15,7 @@ parameters. Or they come from the *mirror*, which keeps *versions* of each rank'
 on a second node (docs/internals/mirror.md).
 
 Nodes store the plan (`kept` in the messages), so that a later `recover` can use the same rescue. Three nodes
-keep the whole plan. The others get an *excerpt* with their own ranks, unless their agents are too old.
+keep the whole plan. The others get an *excerpt* with their own ranks.
 """
 
 from __future__ import annotations
@@ -67,8 +67,6 @@ _POLL_SECONDS = 0.2
 _QUESTIONS_PER_SECOND = 200
 _WHOLE_PLANS = 3
 """How many nodes keep the whole plan, for a later `recover`. The others get an excerpt with their ranks."""
-TRAFFIC_FIELDS = ("network_bytes", "disk_bytes", "lost_state_bytes", "short_of_memory")
-"""The fields of a `SameStepReport` that the release 56b7c01c lacks."""
 
 
 class ReplayBrokenError(Exception):
@@ -124,7 +122,6 @@ class SameStepRecovery:
         self._refusal = ""
         """Why the replay that this rollback follows was refused."""
         self._holders = RescueHolders()
-        self._excerpt_readers: set[str] = set()
         """The nodes whose agents need no whole plan."""
 
         # For the copy to the job's next nodes.
@@ -195,9 +192,7 @@ class SameStepRecovery:
             self.give_up(error)
 
     def _note_answers(self, rescue_answers: Mapping[str, RescueAnswer], stored: StoredReplayPlan) -> None:
-        """Note which nodes can read an excerpt, and which already have files of the chosen plan."""
-        # An older agent omits the key `excerpts`.
-        self._excerpt_readers = {node for node, answer in rescue_answers.items() if "excerpts" in answer}
+        """Note which nodes already have files of the chosen plan."""
         for node, answer in rescue_answers.items():
             for rescue in stored_rescues(answer):
                 if rescue["number"] == stored["number"]:
@@ -254,17 +249,13 @@ class SameStepRecovery:
                     warn_once(f"{failure}; test that node's memory")
         return failure
 
-    def _plan_for(self, node: str, ranks: Iterable[int]) -> StoredReplayPlan:
-        assert self._stored_plan is not None
-        return excerpt_of(self._stored_plan, ranks) if node in self._excerpt_readers else self._stored_plan
-
     def _plans_for(self, ranks: Mapping[str, Iterable[int]]) -> dict[str, StoredReplayPlan]:
         """Return the plan for each node to keep. The whole ones go to nodes that are far apart."""
         assert self._stored_plan is not None
         stride = max(1, len(ranks) // _WHOLE_PLANS)
         keepers = list(ranks)[::stride][:_WHOLE_PLANS]
         return {
-            node: self._stored_plan if node in keepers else self._plan_for(node, node_ranks)
+            node: self._stored_plan if node in keepers else excerpt_of(self._stored_plan, node_ranks)
             for node, node_ranks in ranks.items()
         }
 
@@ -366,7 +357,7 @@ class SameStepRecovery:
     def _order_replay(
         self, job: ClusterJob, stored: StoredReplayPlan, states: Mapping[int, HookAnswer]
     ) -> None:
-        plans = [self._plan_for(node, states[tree]["ranks"]) for tree, node in enumerate(job.nodes)]
+        plans = [excerpt_of(stored, states[tree]["ranks"]) for tree in range(len(job.nodes))]
         with self._cluster.connect(list(self._ranks)) as clients:
             orders = {
                 tree: (clients[node], messages.ReplayQuestion(job=job.id, tree=tree, kept=plans[tree]))

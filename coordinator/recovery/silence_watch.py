@@ -11,7 +11,7 @@ The node kills the trees of that job and owner that were started before the newe
 clocks. So of two copies that have counted each other as dead, only the older copy ends. It ends even if the
 newer copy has finished or failed since, because its files and snapshots are out of date.
 
-An agent of an earlier release does not know the question, and its copy runs until it is upgraded. If the
+An agent of another version refuses the question, and its copy runs until the versions agree. If the
 asking node dies too, the job's next start finds the node silent and asks anew. A node is forgotten after a
 week, unless tree 0 still runs on the asking node.
 """

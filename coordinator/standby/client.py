@@ -204,8 +204,6 @@ class StandbyClient:
             self.node,
             target,
             self.findings,
-            connects_early=True,
-            deciding=False,
             same_step=hook,
             mirror=request.mirror,
         )

@@ -80,13 +80,13 @@ def gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
     :raises UsageError: one container asks for it, and another can't have it.
     """
     is_requested = any(standby.same_step for standby in standbys)
-    # `same_step` is None for a standby that lacks --stay, or whose agent is too old.
+    # `same_step` is None for a standby that lacks --stay.
     unable_ranks = [
         f"rank {standby.tree} on {standby.node}" for standby in standbys if standby.same_step is None
     ]
     if unable_ranks:
         if is_requested:
-            what = "--same-step needs --stay in all containers, and agents of this version"
+            what = "--same-step needs --stay in all containers"
             raise UsageError(what=what, evidence=unable_ranks[:8])
         return False
     if is_requested:
@@ -105,7 +105,6 @@ def start_command(
     incarnation: int,
     gpu: dict[str, str],
     *,
-    early: bool,
     hook: bool,
     mirror: int = 0,
 ) -> None:
@@ -115,7 +114,6 @@ def start_command(
     :param incarnation: the job's. As in a restore, the trees of several containers all get it, even on a node
         that has used the number: policies take a tree with another for a different run of the job.
     :param gpu: the labels that `--gpu` has chosen.
-    :param early: have NCCL connect the ranks at start-up; see `_variables`.
     :param hook: load the same-step hook.
     :param mirror: the mirror's budget in bytes; 0 for no mirror.
     """
@@ -129,7 +127,7 @@ def start_command(
         for line in put_back_in_container(job, peer.pid, caller.container, caller.request.command):
             caller.log(f"note: {line}")
 
-        variables = _variables(caller, gpu, early=early, hook=hook, mirror=mirror)
+        variables = _variables(caller, gpu, hook=hook, mirror=mirror)
         for name, value in variables.items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")
         send(caller.connection, "fork")
@@ -165,14 +163,8 @@ def start_command(
     start_watcher(store, record, caller.settings, caller.environment, gpu=caller.request.gpu)
 
 
-def _variables(
-    caller: StandbyClient, gpu: dict[str, str], *, early: bool, hook: bool, mirror: int = 0
-) -> dict[str, str]:
-    """Return the job's environment, with the variables added that takes need.
-
-    :param early: whether to set NCCL_RUNTIME_CONNECT=0 for a GPU job. True only if the agents of all trees
-        can set it, because ranks that differ in it hang.
-    """
+def _variables(caller: StandbyClient, gpu: dict[str, str], *, hook: bool, mirror: int = 0) -> dict[str, str]:
+    """Return the job's environment, with the variables added that takes need."""
     request = caller.request
     labels = with_mirror(with_same_step(request.labels | gpu, on=hook), mirror)
     zone = ""
@@ -180,8 +172,6 @@ def _variables(
         from cw_snapshot.coordinator.standby import peers
 
         zone = peers.zone_of_node(caller)
-    options = LaunchOptions(
-        caller.job, request.tree, request.gpu, labels, request.hide_gap, zone=zone, connects_early=early
-    )
+    options = LaunchOptions(caller.job, request.tree, request.gpu, labels, request.hide_gap, zone=zone)
     plan = plan_launch(options, caller.environment)
     return apply_plan(plan, labels, mounted_files(caller.peer.pid, request.folder, caller.settings))

@@ -149,7 +149,7 @@ class StandbyGatherer:
 
 def _log_reliance_on_silence(caller: StandbyClient, unproven: Sequence[str]) -> None:
     """Tell a container without proof of death what it risks. It is a note and no finding, so that
-    `strict_start` still accepts the command lines of earlier releases.
+    `strict_start` accepts a container with the default options.
     """
     if unproven:
         caller.log(

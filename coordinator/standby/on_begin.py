@@ -115,11 +115,11 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
 
     if "error" in answer:
         raise RemoteError(answer["error"], "container 0")
-    early = answer.get("connects_early", False)
-    hook = answer.get("same_step", False)
-    mirror = answer.get("mirror", 0)
-    gpu = answer.get("gpu", {}) if caller.request.gpu else {}
-    start_command(caller, answer["why"], answer["incarnation"], gpu, early=early, hook=hook, mirror=mirror)
+    assert "why" in answer, "only a spare is told the job's nodes"
+    gpu = answer["gpu"] if caller.request.gpu else {}
+    start_command(
+        caller, answer["why"], answer["incarnation"], gpu, hook=answer["same_step"], mirror=answer["mirror"]
+    )
 
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
@@ -130,8 +130,8 @@ def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -
     # Like a spare, a standby that has stayed expects a tree already, and need not notice its arrival at once.
     interval = deadlines.SPARE_POLL if caller.stayed else deadlines.POLL
     while not arrival.wait(pause, interval):
-        answer = caller.standbys.pop_answer(caller.key) or {}
-        if "error" in answer:
+        answer = caller.standbys.pop_answer(caller.key)
+        if answer and "error" in answer:
             raise RemoteError(answer["error"], caller.node)
         job_runs = attempts.try_once(
             is_last=lambda: runtime.monotonic() > deadline and not arrival.is_under_way()

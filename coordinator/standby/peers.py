@@ -137,7 +137,7 @@ def can_skip_survey(caller: StandbyClient, cluster: Cluster) -> bool:
 def set_up_mirror(caller: StandbyClient, job: ClusterJob, *, check_budget: bool) -> None:
     """Set up the mirror of a job that is about to start.
 
-    :raises CwError: a node is silent, or its agent is too old.
+    :raises CwError: a node is silent or refuses.
     """
     mirrors.set_up(job, cluster_of(caller), check_budget=check_budget)
 

@@ -159,7 +159,7 @@ class _NextIncarnation:
         """Start a job of one container. `why` says why it is not restored."""
         caller = self._caller
         with _leased_start(caller, _single_container(caller), self._gathered.silent), self._assuming_dead():
-            start_command(caller, why, 0, gpu_choice(caller, self._gathered.nodes), early=True, hook=False)
+            start_command(caller, why, 0, gpu_choice(caller, self._gathered.nodes), hook=False)
 
     def start_all(self, why: str) -> None:
         """Start a job of several containers: record it, tell the others, and start tree 0."""
@@ -194,17 +194,15 @@ class _NextIncarnation:
                 record = with_its_mirror(caller, standbys, record)
                 mirror = mirror_budget(record.labels)
             jobs.save(record)
-            early = all(standby.connects_early for standby in standbys)
             decision: StandbyDecision = {
                 "why": why,
                 "incarnation": incarnation,
-                "connects_early": early,
                 "same_step": hook,
                 "mirror": mirror,
                 "gpu": gpu,
             }
             send_decision(caller, standbys[1:], decision)
-            start_command(caller, why, incarnation, gpu, early=early, hook=hook, mirror=mirror)
+            start_command(caller, why, incarnation, gpu, hook=hook, mirror=mirror)
 
     def _assuming_dead(self) -> AbstractContextManager[None]:
         """Record that the unproven nodes were assumed dead. This wraps only the restore or start itself: a

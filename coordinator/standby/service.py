@@ -20,7 +20,6 @@ from cw_snapshot.coordinator.node.same_step.injection import publish_hook
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
 from cw_snapshot.coordinator.recovery.silence_watch import start_watch
-from cw_snapshot.coordinator.standby.pod_adoption import adopt_running_pods
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds, build_name
@@ -48,7 +47,6 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     """
     repository_url(settings)  # raises if there is none
     if node and settings.cluster:
-        adopt_running_pods(settings, node)
         start_watch(settings, node)
     AgentCache.publish(settings, node)
     environment = {**os.environ, **settings.to_environment(), NODE: node or ""}
@@ -73,15 +71,14 @@ def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
     :param folder: where the container has mounted the agent's folder with cw-standby and those libraries.
     """
     builds = LibraryBuilds.mounted_at(builds_registry(settings.state_dir), folder, ContainerRoot(pid))
-    # None: an earlier release's agent still runs, or the container has mounted single files.
+    # None: the container has mounted single files.
     return folder / BUILDS / builds.claim_current(pid) if builds else folder
 
 
 def clock_library_for(pid: int, folder: Path, settings: Settings) -> Path:
     """As :func:`libraries_for`, for the library of `--hide-gap`.
 
-    It is a build of its own. In the GPU libraries' build, it would make earlier releases refuse the snapshots
-    of all GPU jobs.
+    It is a build of its own, since a job may need it without the GPU libraries, or those without it.
 
     :raises UsageError: the container has not mounted the agent's folder.
     """

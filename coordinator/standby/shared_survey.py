@@ -9,7 +9,7 @@ agents, spread over the cluster file. There are three cases:
 
 - This standby gets the turn. It surveys, and hands its summary to the arbiter, which keeps it in memory.
 - Another standby has the turn. This one uses the arbiter's summary, if that is new.
-- No arbiter answers, or all are too old for the question. This standby surveys for itself.
+- No arbiter answers. This standby surveys for itself.
 
 A turn expires in case its surveyor dies: during a survey after 10 s plus 50 ms a node, and otherwise 2 s
 after the surveyor's next `look` was due.
@@ -113,7 +113,7 @@ class SharedSurvey(Generic[_SummaryT]):
         return cast("_SummaryT", report["summary"])
 
     def _ask_for_turn(self, cluster: Cluster) -> TurnAnswer | None:
-        """Return the answer of the first arbiter that gives one. An agent of an older release gives none."""
+        """Return the answer of the first arbiter that gives one."""
         nodes = list(cluster.nodes)
         # The one that has answered last comes first, so that a dead one delays only one look.
         for arbiter in sorted(arbiters_among(nodes), key=lambda node: node != self._arbiter):

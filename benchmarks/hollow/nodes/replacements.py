@@ -140,7 +140,6 @@ def _stand_ins() -> dict[str, object]:
         ),
         "snapshot.preflight.job.shadow_budget:ShadowBudget": returning(enough_memory),
         "coordinator.host.slurm_allocation:step_daemon": nothing,
-        "legacy.unindexed_jobs:jobs_with_processes": returning(frozenset()),
         "coordinator.node.phases.calibration:current_calibration": returning(Calibration()),
         "coordinator.node.phases.cleanup:recover_dead_operations": no_findings,
         "coordinator.node.jobs.start_checks:on_node": no_findings,

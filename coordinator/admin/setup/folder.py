@@ -159,7 +159,6 @@ class SetupFolder:
 
     def publish_authorities(self) -> None:
         """Write the certificates of our authorities into every ca.pem."""
-        # Older releases refuse a file whose first certificate has expired, so the newest comes first.
         roles = [role for role in (NEXT, CURRENT, PREVIOUS) if self.has(role)]
         trusted = b"".join(dict.fromkeys(self.authority(role).certificate_pem for role in roles))
         for folder in (self.path, *self._folders("nodes"), *self._folders("etcd")):

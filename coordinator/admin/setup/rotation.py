@@ -43,8 +43,8 @@ class RotationEarlyError(CwError):
     hosts. Nothing was changed.
 
     Fix: copy the new certificate files to the listed hosts, with the commands that the previous step printed.
-    Then restart the etcd members, and any agents of older releases. To skip hosts that are down, add --force,
-    and give those hosts the new files before they rejoin.
+    Then restart the etcd members. To skip hosts that are down, add --force, and give those hosts the new
+    files before they rejoin.
     """
 
     code = "rotation-early"

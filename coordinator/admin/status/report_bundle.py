@@ -221,7 +221,7 @@ class _ReportBuilder:
             calls = {node: client.ask_async(LOGS, question, CALL_TIMEOUT) for node, client in clients.items()}
             answers = ask_at_once(calls)
         for node, answer in answers.items():
-            if isinstance(answer, CwError):  # the node is away, or its agent is older
+            if isinstance(answer, CwError):
                 self._bundle.missing[f"nodes/{node}"] = self._redactor.text(answer.message)
             else:
                 self._add_excerpts(f"nodes/{node}", answer)

@@ -120,9 +120,6 @@ def join_readings(
 
     addresses, routes = _routes(answers)
     lost = at_receiver("lost")
-    columns = (answer["flows"] for answer in answers.values())
-    # Older agents omit this column.
-    assumed = chain.from_iterable(flows.get("assumed", [0] * len(flows["id"])) for flows in columns)
     return FlowReadings(
         nics=[
             ProbedNic(node, nic["name"], nic["address"], nic["network"], nic["carrier"]) for node, nic in nics
@@ -135,7 +132,7 @@ def join_readings(
         hops=at_receiver("hops"),
         moved=at_sender("revision") != at_sender("revision", earlier),
         varying=at_sender("varying") > 0,
-        assumed=np.fromiter(assumed, np.bool_)[has_both_ends],
+        assumed=at_sender("assumed") > 0,
         sent=at_receiver("expected") + missing,
         lost=lost + missing,
         lost_small=lost - at_receiver("lost_full"),

@@ -26,7 +26,7 @@ from typing import TypedDict
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_at_once
-from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesConfig
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.analysis import FabricAnalysis
 from cw_snapshot.coordinator.diagnostics.fabric.clocks import one_way_delays, pair_lines
@@ -217,10 +217,7 @@ class ProbeRun:
             OneWayDelay(names[source], names[target], round(delay_ns / 1e3, 1), round(error_ns / 1e3, 1))
             for source, target, delay_ns, error_ns in rows
         ]
-        # Older agents do not say whether they are in a pod's network. With a store in Kubernetes they are
-        # taken to be, since the shipped manifests give them no `hostNetwork`.
-        in_kubernetes = isinstance(self.file.store, KubernetesConfig)
-        pod_network = any(answer.get("pod_network", in_kubernetes) for answer in answers.values())
+        pod_network = any(answer["pod_network"] for answer in answers.values())
         return replace(verdict, delays=delays, pod_network=pod_network)
 
     def stop(self) -> dict[str, CwError]:

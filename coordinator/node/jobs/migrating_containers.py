@@ -9,6 +9,7 @@ from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
 from cw_snapshot.coordinator.protocol.messages.containers import ContainerAnswer, ContainerQuestion
 from cw_snapshot.coordinator.records.directory import read_typed
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster_record import document_of
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_store
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
@@ -40,7 +41,7 @@ def answer(node: str, settings: Settings, question: ContainerQuestion) -> Contai
     elif tree == 0:  # only the first tree's node reports the record of the whole job
         job = ClusterJobStore(state_dir).find(name)
     interfaces = target_of(container_of(root), Placeholder(root, 0)).interfaces
-    return {"standby": True, "interfaces": interfaces, "job": job.to_migration_json() if job else None}
+    return {"standby": True, "interfaces": interfaces, "job": document_of(job) if job else None}
 
 
 def _single_container_job(record: JobRecord, node: str) -> ClusterJob:

@@ -21,7 +21,6 @@ from cw_snapshot.coordinator.node.same_step.plan_excerpts import parts_of
 from cw_snapshot.coordinator.node.same_step.tensors import link_versions, write_tensors
 from cw_snapshot.coordinator.protocol.messages import same_step as messages
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer
-from cw_snapshot.coordinator.records.jobs import rollback_marks
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView
 from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
@@ -269,11 +268,7 @@ def replay(_node: str, settings: Settings, question: messages.ReplayQuestion) ->
 
 
 def outcome(_node: str, settings: Settings, question: JobQuestion) -> messages.ReplayOutcomeAnswer:
-    report = replay_outcome(settings.state_dir, question["job"])
-    # After an upgrade, a running agent of the older release 56b7c01c still has its own `rollback_marks`.
-    if not hasattr(rollback_marks, "replay_traffic"):
-        return {"report": report}
-    return {"report": report, "traffic": rollback_marks.replay_traffic(settings.state_dir, question["job"])}
+    return {"report": replay_outcome(settings.state_dir, question["job"])}
 
 
 def drop(_node: str, settings: Settings, question: JobQuestion) -> messages.RescueCosts:

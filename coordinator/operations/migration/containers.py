@@ -44,6 +44,7 @@ from cw_snapshot.coordinator.protocol.messages.containers import (
 )
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster_record import document_of
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.jobs.start_findings import from_record
@@ -316,7 +317,7 @@ class ContainerMoves:
 
     def first_part(self, after: ClusterJob) -> ContainerMigrationInfo:
         """Return the input for the participant that has tree 0 after the commit, and may keep the record."""
-        return {"job": after.to_migration_json()} if self._node_keeps_record else {}
+        return {"job": document_of(after)} if self._node_keeps_record else {}
 
     def lost_nodes(self, job: ClusterJob) -> list[str]:
         """Return the nodes that say that their tree of the job no longer runs."""

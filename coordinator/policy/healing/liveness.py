@@ -1,7 +1,7 @@
 """Finds out whether a job runs, has ended or has lost nodes.
 
-While all trees run, `confirm_whole` asks no agent: they report changes. If an agent is too old for that, each
-tree is polled, on connections that stay open. After any change, `survey` asks the job's nodes anew.
+While all trees run, `confirm_whole` asks no agent: they report changes. It polls the trees only
+until every agent has begun to. After any change, `survey` asks the job's nodes anew.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class LivenessTracker:
         """Ask the job's own nodes, and return its state if it has lost nodes or was stopped, otherwise None.
         Such a stop is written into the job's record.
 
-        :raises CwError: an agent is too old to answer.
+        :raises CwError: an agent refuses, as one of another version does.
         """
         migrating = undecided_migration_nodes(self._jobs, job.id)
         answers = survey_nodes(job.id, cluster, [*job.nodes, *migrating])

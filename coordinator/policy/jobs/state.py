@@ -29,7 +29,6 @@ from cw_snapshot.coordinator.protocol.lifecycle.start import fresh_until
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.store.typed import parse_as
-from cw_snapshot.legacy.failure_texts import is_hook_failure
 
 SCHEMA: Final = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"
@@ -232,8 +231,8 @@ class JobStats:
         """Return a task's error for readers other than the operator, or "" if the task is not failing."""
         message = self.failing.get(task, "")
         code = self.failing_codes.get(task)
-        # A failure that was saved without its code can be recognised only by its message.
-        hook_failed = code == HOOK_FAILED if code else is_hook_failure(message)
+        # Runners up to a357bd17 have stored a failure without its code, so only its message tells.
+        hook_failed = code == HOOK_FAILED if code else message.startswith("hook ")
         # A hook's command line and output may hold any secret.
         return "a hook failed; see the runner's log" if hook_failed else message
 

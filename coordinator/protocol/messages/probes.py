@@ -12,7 +12,7 @@ arrived by the second is lost.
 
 from __future__ import annotations
 
-from typing import NotRequired, TypedDict
+from typing import TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import NicJson, NoAnswer, Topic
 
@@ -111,7 +111,7 @@ class ProbeReadAnswer(TypedDict):
     Of that flow: `id`; `epoch`, new when the prober starts; `sent` since then; `age`, the milliseconds for
     which its route is known, or -1 if it has none; that route's `revision`; `nic`, `peer`, `varying`, and
     `recent`, the number sent in the time counted. `assumed` is 1 while only other flows of the NIC have
-    answered for its first hop; older agents omit that column.
+    answered for its first hop.
 
     Of the opposite flow: `their_epoch`; `highest`, the last number that has arrived; `hops`, or -1 if none
     has; and in the time counted `expected`, `lost`, `lost_full`, `timed` and `late`.
@@ -123,8 +123,8 @@ class ProbeReadAnswer(TypedDict):
     """Straight lines along the smallest delays from a peer's NIC to one of ours. Each has the numbers of the
     two NICs, a time on our clock, the delay at that time (both in nanoseconds), and the slope.
     """
-    pod_network: NotRequired[bool]
-    """Whether the agent has a pod's NICs, and not its node's. Older agents do not say."""
+    pod_network: bool
+    """Whether the agent has a pod's NICs, and not its node's."""
 
 
 ABSENT = -2

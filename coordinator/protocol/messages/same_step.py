@@ -183,10 +183,8 @@ class ReplayQuestion(TreeQuestion):
 class ReplayOutcomeAnswer(TypedDict):
     report: dict[str, Any] | None
     """The `SameStepReport` of the last replay that a standby of this node has led; None while that is under
-    way. Opaque, since the agent passes it on unread, and its fields differ between releases.
+    way. Opaque, since the agent passes it on unread.
     """
-    traffic: NotRequired[dict[str, Any]]
-    """Further fields of the report, sent apart because release 56b7c01c would refuse them."""
 
 
 class RescueCosts(TypedDict, total=False):

@@ -43,16 +43,11 @@ from cw_snapshot.coordinator.records.store.interface import (
 )
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError
-from cw_snapshot.legacy.job_records import readable_by_all
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.config.settings import Settings
 
 _MAX_JOBS_IN_WARNING = 5
-
-
-def _migration_document(migration: OpenMigration) -> Document:
-    return readable_by_all(document_of(migration))
 
 
 def _checked_id(job: str) -> str:
@@ -62,8 +57,7 @@ def _checked_id(job: str) -> str:
 def unimported_warning(state_dir: Path) -> str:
     """Return a warning if a machine that uses a shared store has own records of jobs that may run, or ""."""
     local_records = ClusterJobStore(state_dir).active() if (state_dir / "cluster-jobs").is_dir() else []
-    # An agent imports the records of its pods by itself.
-    jobs = sorted(job.id for job in local_records if not job.owner.startswith("kubernetes:"))
+    jobs = sorted(job.id for job in local_records)
     if not jobs:
         return ""
     job_list = ", ".join(jobs[:_MAX_JOBS_IN_WARNING])
@@ -446,14 +440,14 @@ class ClusterJobStore:
     # -- migrations ---------------------------------------------------------------------
 
     def save_migration(self, migration: OpenMigration) -> None:
-        document = _migration_document(migration)
+        document = document_of(migration)
         self._documents.update(_checked_id(migration.job), "migration", lambda _: document)
 
     def revise_migration(self, migration: OpenMigration) -> None:
         """Update a migration's record while its job is paused. A shared store is written in the background,
         and only if :meth:`save_migration` has stored this migration there before.
         """
-        self._documents.revise_migration(_checked_id(migration.job), _migration_document(migration))
+        self._documents.revise_migration(_checked_id(migration.job), document_of(migration))
 
     def open_migration(self, job: str) -> OpenMigration | None:
         """Return the unfinished migration of the job's current incarnation, or None. A stopped job

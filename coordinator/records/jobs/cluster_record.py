@@ -9,12 +9,22 @@ from cw_snapshot.coordinator.records.directory import parse_record
 from cw_snapshot.coordinator.records.store.interface import (
     Document,
 )
-from cw_snapshot.legacy.job_records import LATER_FIELDS, guess_kind
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.messages.records import JobFields
     from cw_snapshot.snapshot.findings import FindingJson
     from cw_snapshot.storage.format.commit import Commit
+
+UNMIGRATED_FIELDS = (
+    "kind",
+    "should_run",
+    "exit_code",
+    "stopping",
+    "awaits_lease",
+    "folder",
+    "mentioned_paths",
+)
+"""The fields that no migration changes. A migration that 0.3.0 or an earlier release has stored lacks them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +38,7 @@ class ClusterJob:
         stopped       `stop` has ended the trees on all nodes
         should_run    False after `stop_asked` or `stopped`, and also if the job has ended by itself
 
-    Older releases ignore the fields that they don't know, and drop them when they rewrite the record. So each
-    default must mean what such a release means.
+    The records of earlier releases lack fields, so each default must mean what such a record means.
     """
 
     id: str
@@ -115,25 +124,21 @@ class ClusterJob:
         required = {"id": commit.job, "incarnation": commit.incarnation, "nodes": [], "command": []}
         return parse_record({**required, "started": "", **recorded}, cls, commit.snapshot)
 
-    def to_migration_json(self) -> Document:
-        """Return the record as a migration sends and stores it. The fields that older releases don't know
-        (`LATER_FIELDS`) are left out, because their migration code fails at an unknown field.
-        """
-        return {name: value for name, value in document_of(self).items() if name not in LATER_FIELDS}
-
     def after_migration(self, after: ClusterJob) -> ClusterJob:
         """Return `after`, the record that a migration has computed, completed from this current record.
 
-        A migration does not carry the newer fields, and can't know of a stop that was requested meanwhile.
+        A migration can't know of a stop that was requested meanwhile.
         """
-        preserved_fields = {name: getattr(self, name) for name in (*LATER_FIELDS, "stop_asked")}
+        preserved_fields = {name: getattr(self, name) for name in (*UNMIGRATED_FIELDS, "stop_asked")}
         return replace(after, **preserved_fields)
 
     @property
     def in_containers(self) -> bool:
         """Return whether the job's trees run in containers."""
-        kind = self.kind or guess_kind(self.owner, self.user)
-        return kind == "containers"
+        if self.kind:
+            return self.kind == "containers"
+        # Jobs in containers have an owner and no user, whereas a job of `run --user` has both.
+        return bool(self.owner) and not self.user
 
     @property
     def start_nodes(self) -> list[str]:

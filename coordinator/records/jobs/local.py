@@ -232,7 +232,7 @@ class JobStore:
         self._holds_trees = tree is not None
         self.state_dir = state_dir / "trees" / str(tree) if self._holds_trees else state_dir
         self._jobs = self.state_dir / "jobs"
-        self.index = NodeJobIndex(self.state_dir, self._has_ended, state_dir / "standbys")
+        self.index = NodeJobIndex(self.state_dir, self._has_ended)
 
     def folder(self, job: str) -> Path:
         return self._jobs / check_name("job id", job)

@@ -33,11 +33,10 @@ _STOPPED = "stopped"
 _REPLAY = "replay.json"
 
 
-class _ReplayFileJson(TypedDict, total=False):
+class _ReplayFileJson(TypedDict):
     leader: str
     report: dict[str, Any] | None
-    """With `traffic`, the fields of a `SameStepReport`."""
-    traffic: dict[str, Any] | None
+    """The fields of a `SameStepReport`."""
 
 
 def order_rollback(record: JobRecord, order: RollbackOrder) -> None:
@@ -80,20 +79,14 @@ def is_job_stopped(record: JobRecord) -> bool:
     return Path(record.status).with_name(_STOPPED).exists()
 
 
-def save_replay_outcome(
-    state_dir: Path, job: str, report: dict[str, Any] | None, traffic: dict[str, Any] | None = None
-) -> None:
+def save_replay_outcome(state_dir: Path, job: str, report: dict[str, Any] | None) -> None:
     """Save the report of a same-step replay that this process leads, for `cw-snapshot recover` to read.
 
     :param report: None while the replay is still running.
-    :param traffic: further fields of the report. They are stored apart, because `recover` of release 56b7c01c
-        would refuse a report that has them.
     """
     leader = process_key(os.getpid(), procfs.read_stat(os.getpid()).starttime)
     folder = make_private_dir(tree_store(state_dir, 0).folder(job))
-    write_json(
-        folder / _REPLAY, _ReplayFileJson(leader=leader, report=report, traffic=traffic), durable=False
-    )
+    write_json(folder / _REPLAY, _ReplayFileJson(leader=leader, report=report), durable=False)
 
 
 def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
@@ -110,12 +103,6 @@ def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
             )
         }
     return document["report"]
-
-
-def replay_traffic(state_dir: Path, job: str) -> dict[str, Any]:
-    """Return the `traffic` that :func:`save_replay_outcome` has kept."""
-    document: _ReplayFileJson = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY) or _ReplayFileJson()
-    return document.get("traffic") or {}
 
 
 def has_stayed(record: JobRecord) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict, final
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -166,20 +166,13 @@ class Standby:
     target: TargetContainer
     findings: list[FindingJson] = field(default_factory=list)
     """The preflight findings for a fresh start in the standby's container; see :mod:`start_findings`."""
-    connects_early: bool = False
-    """Whether the standby's agent is new enough to set NCCL_RUNTIME_CONNECT=0 for the job, which makes NCCL
-    connect ranks at start-up instead of at first use. Ranks that differ in this variable hang, so it is set
-    only if all of the job's agents can set it.
-    """
-    deciding: bool = True
-    """For a standby of tree 0: whether it is trying to start or restore the job right now. The default is
-    True because older agents, which lack this field, list such a standby only while it is trying.
-    """
+    deciding: bool = False
+    """For a standby of tree 0: whether it is trying to start or restore the job right now."""
     has_seen_job: bool = False
     """For a spare: whether the job has run while it waited, so that a missing tree is lost and not late."""
     same_step: bool | None = None
     """Whether the standby was given `--same-step`. None if same-step recovery is impossible in its container:
-    the standby lacks `--stay` (which keeps the container alive after a failure), or its agent is too old.
+    the standby lacks `--stay` (which keeps the container alive after a failure).
     """
     mirror: int = 0
     """The standby's `--mirror`: how many bytes of a node's memory may hold copies of the ranks' state."""
@@ -203,35 +196,36 @@ class Standby:
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Standby:
         target = {**document["target"], "placeholder": Placeholder(**document["target"]["placeholder"])}
-        return cls(
-            job=document["job"],
-            tree=document["tree"],
-            trees=document["trees"],
-            node=document["node"],
-            target=TargetContainer(**target),
-            # Older agents don't send the following fields.
-            findings=document.get("findings", []),
-            connects_early=document.get("connects_early", False),
-            deciding=document.get("deciding", True),
-            has_seen_job=document.get("has_seen_job", False),
-            same_step=document.get("same_step"),
-            mirror=document.get("mirror", 0),
-        )
+        return cls(**{**document, "target": TargetContainer(**target)})
 
 
-class StandbyDecision(TypedDict, total=False):
-    """What the standby of tree 0 tells another: an `error`, or `nodes`, or to start its command."""
+@final
+class RefusalDecision(TypedDict):
+    """The error that keeps the job from running."""
 
     error: ErrorJson
-    nodes: list[str]
+
+
+@final
+class SpareDecision(TypedDict):
     """For a spare: where the job runs."""
-    # The arguments of `start_command`. Older agents may send only the first two.
+
+    nodes: list[str]
+
+
+@final
+class StartDecision(TypedDict):
+    """The order to start the job's command, with the arguments of `start_command`."""
+
     why: str
     incarnation: int
-    connects_early: bool
     same_step: bool
     mirror: int
     gpu: dict[str, str]
+
+
+StandbyDecision: TypeAlias = RefusalDecision | SpareDecision | StartDecision
+"""What the standby of tree 0 tells another."""
 
 
 class StandbyRegistry:

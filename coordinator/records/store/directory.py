@@ -1,4 +1,4 @@
-"""The store of one machine: files in its state directory, with the paths and formats of every release."""
+"""The store of one machine: files in its state directory."""
 
 from __future__ import annotations
 

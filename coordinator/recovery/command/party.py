@@ -259,8 +259,7 @@ class RecoverCommand(Party):
     def confirm(self, knowledge: Knowledge) -> None:
         """Ask the nodes again which trees run. Waiting for the store or the scheduler may have taken minutes.
 
-        :raises JobChangedError: another command has started a tree meanwhile. It must not be killed, and an
-            older agent that is told to kill incarnation 0 kills whichever it has.
+        :raises JobChangedError: another command has started a tree meanwhile. It must not be killed.
         """
         earlier_survey = self.latest.survey
         new_survey = survey_nodes(self.job, self.cluster, earlier_survey.awake)

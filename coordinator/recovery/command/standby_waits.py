@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
+from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.host import runtime
@@ -120,8 +120,6 @@ class StandbyWaits:
                 with self._rollback.cluster.connect([node]) as clients:
                     outcome = clients[node].ask(same_step.OUTCOME, JobQuestion(job=self._rollback.job))
                 report = outcome["report"]
-                if report:
-                    report = report | outcome.get("traffic", {})
                 last_answer_at = runtime.monotonic()
             except CwError as error:
                 silent_for = runtime.monotonic() - last_answer_at
@@ -141,7 +139,5 @@ class StandbyWaits:
                 loss.incarnation != trees[0].incarnation or loss.order is not None
             )
             if not is_rolled_back_again:
-                # The agent of a later release may have added fields.
-                known_names = report.keys() & {field.name for field in fields(SameStepReport)}
-                return trees, SameStepReport(**{name: report[name] for name in known_names})
+                return trees, SameStepReport(**report)
             trees = self.await_restore(before, node, ended=trees[0].incarnation)

@@ -17,7 +17,6 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.rollback_marks import save_replay_outcome
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.recovery.same_step import (
-    TRAFFIC_FIELDS,
     ReplayBrokenError,
     ReplayRefusedError,
     SameStepRecovery,
@@ -85,9 +84,5 @@ class StandbyReplay:
 
     def _save(self, *, leading: bool) -> None:
         """Record in the state directory that the replay is being led, or else its final report."""
-        report = None
-        traffic = None
-        if not leading:
-            report = asdict(self._recovery.report)
-            traffic = {name: report.pop(name) for name in TRAFFIC_FIELDS}
-        save_replay_outcome(self._caller.settings.state_dir, self._caller.job, report, traffic)
+        report = None if leading else asdict(self._recovery.report)
+        save_replay_outcome(self._caller.settings.state_dir, self._caller.job, report)

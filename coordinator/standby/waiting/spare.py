@@ -133,10 +133,10 @@ class SpareWatch:
         :raises OtherSlurmJobError: it runs in another Slurm job than this spare.
         """
         caller = self._caller
-        answer = caller.standbys.pop_answer(caller.key) or {}
-        if "error" in answer:
+        answer = caller.standbys.pop_answer(caller.key)
+        if answer and "error" in answer:
             raise RemoteError(answer["error"], "container 0")
-        self._remember_hosts(answer.get("nodes", []))
+        self._remember_hosts(answer["nodes"] if answer and "nodes" in answer else [])
         state = self._ask(pause)
         if state is None:
             return None

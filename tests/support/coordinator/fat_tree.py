@@ -71,7 +71,7 @@ class FatTree:
     def _answer(self, nics):
         flows = [(nic["number"], flow) for nic in nics for flow in nic["flows"]]
         ids, addresses = [flow["id"] for _, flow in flows], {}
-        columns = dict.fromkeys(("age", "revision", "varying", "lost", "lost_full", "late"), 0)
+        columns = dict.fromkeys(("age", "revision", "varying", "assumed", "lost", "lost_full", "late"), 0)
         columns |= dict.fromkeys(("sent", "recent", "highest", "expected", "timed"), 1000) | {
             "epoch": 1,
             "their_epoch": 1,
@@ -87,6 +87,7 @@ class FatTree:
             "addresses": list(addresses),
             "routes": [[] for _ in routes] if self._answers == "never" else routes,
             "lines": [],
+            "pod_network": False,
         }
 
     def judge(self, zones=None, **options):

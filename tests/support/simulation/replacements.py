@@ -285,7 +285,6 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.node.spawner:WorkerLauncher": kernel.WorkerLauncher,
         "coordinator.admin.status.remote_status:collect_with_timeout": kernel.collect_with_timeout,
         "coordinator.records.requester:_name": _returning("root"),
-        "legacy.unindexed_jobs:jobs_with_processes": _returning(frozenset()),
         "coordinator.records.directory:lock_holder": _no_findings,
         "coordinator.records.requester:login_of": lambda _: {},
         "coordinator.host.slurm_allocation:step_daemon": _nothing,

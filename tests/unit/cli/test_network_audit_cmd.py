@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricFault, Fabr
 from cw_snapshot.coordinator.diagnostics.links.bandwidth import round_seconds
 from cw_snapshot.coordinator.diagnostics.links.rounds import NicUnderTest
 from cw_snapshot.coordinator.node.monitoring import machine_checkup
-from cw_snapshot.coordinator.node.topics import UnknownTopicError
+from cw_snapshot.errors.versions import VersionDiffersError
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 LINK = FabricLink("spine2", "leaf1", "switches", "10.0.0.1")
@@ -54,9 +54,10 @@ def test_without_a_majority_all_nics_are_named() -> None:
 def test_equal_problems_of_machines_are_one_finding() -> None:
     missing = Finding("nsenter", Severity.REFUSAL, "nsenter is missing", "", "install it")
     answers: Any = {f"n{number}": {"findings": [FINE.to_json(), missing.to_json()]} for number in (1, 2, 3)}
-    answers |= {"n4": {"findings": [FINE.to_json()]}, "n5": UnknownTopicError(topic="machine")}
+    answers |= {"n4": {"findings": [FINE.to_json()]}}
+    answers["n5"] = VersionDiffersError(versions={"n5": "1"}, ours="2")
     old, problem, healthy = audit_findings.machines(answers)
-    assert (old.severity, old.evidence[:31]) == (Severity.WARNING, "n5: The node's agent is too old")
+    assert old.severity is Severity.WARNING and "the agent of n5 runs 1" in old.evidence
     assert problem == missing.at("n[1-3]")
     assert healthy.what == "doctor's checks pass on n4"
 

@@ -12,10 +12,11 @@ import pytest
 from cw_snapshot.coordinator.admin.status import report_bundle
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.node.topics import ROUTES, UnknownTopicError, is_for_users
+from cw_snapshot.coordinator.node.topics import ROUTES, is_for_users
 from cw_snapshot.coordinator.protocol.messages.checkup import LOGS
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.coordinator.records.operations.recording import operation
+from cw_snapshot.errors.versions import VersionDiffersError
 from tests.support.cli.fixtures import Run
 
 
@@ -72,10 +73,10 @@ def test_a_commands_defect_is_in_the_next_report(
     assert b"in <lambda>" in gzip.decompress((tmp_path / "report").read_bytes())
 
 
-def test_an_older_agent_does_not_fail_the_report(
+def test_an_agent_of_another_version_does_not_fail_the_report(
     run: Run, operation_id: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = Mock(ask_async=AsyncMock(side_effect=UnknownTopicError(topic="logs")))
+    old = Mock(ask_async=AsyncMock(side_effect=VersionDiffersError(versions={"old": "1"}, ours="2")))
     new = Mock(ask_async=AsyncMock(return_value={"errors": "a traceback\n", "related": ""}))
     clients = {"old": old, "new": new}
     monkeypatch.setattr(
@@ -84,7 +85,7 @@ def test_an_older_agent_does_not_fail_the_report(
     settings = Settings(state_dir=tmp_path, cluster=tmp_path / "cluster.json")
     bundle = report_bundle.make_report(tmp_path / operation_id, settings)
     assert bundle.members["nodes/new/errors.log"] == "a traceback\n"
-    assert "too old" in bundle.missing["nodes/old"]
+    assert "the agent of old runs 1" in bundle.missing["nodes/old"]
 
 
 def test_ordinary_users_get_no_logs_from_an_agent() -> None:

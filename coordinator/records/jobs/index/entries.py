@@ -112,26 +112,18 @@ class JobIndex:
         return names
 
     @property
-    def stamp(self) -> int | None:
-        """Return the time, in nanoseconds, that was stored when the index was last marked as listing all
-        running jobs; None if the job records have never been scanned.
-        """
-        try:
-            return (self._folder / ".complete").stat().st_mtime_ns
-        except OSError as error:
-            log_dropped(error)
-            return None
+    def is_complete(self) -> bool:
+        """Whether the index lists every job that may be running, so that the job records need no scan."""
+        with dropping(OSError):
+            return (self._folder / ".complete").exists()
+        return False
 
-    def mark_complete(self, stamp: int = 0) -> None:
-        """Note that the index lists every job that may be running, so that the job records need no scan.
-
-        :param stamp: the modification time of the folder of records for which that holds, in nanoseconds.
-        """
-        with self._create_locked_file(".complete", stamp):
+    def mark_complete(self) -> None:
+        with self._create_locked_file(".complete"):
             pass
 
     @contextmanager
-    def _create_locked_file(self, name: str, stamp: int = 0) -> Iterator[None]:
+    def _create_locked_file(self, name: str) -> Iterator[None]:
         """Create an empty file that is already locked when it appears under its name, and hold the lock."""
         if not self._folder.is_dir():
             for folder in (self._folder.parent, self._folder):
@@ -140,8 +132,6 @@ class JobIndex:
         fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)
-            if stamp:
-                os.utime(fd, ns=(stamp, stamp))
             draft.replace(self._folder / name)
             yield
         finally:

@@ -1,16 +1,9 @@
-"""Records of jobs on several nodes in the state directory, in the files that every release reads.
-
-`JobDocuments` describes the methods. An index lists the jobs that may be running, but older releases write
-records without updating it. To notice that, the index keeps a *stamp*: the modification time of the folder of
-records when the index was last known to be right. Our own writes renew the stamp (`_indexed_change`), and
-`candidates` scans the records if the folder has any other time.
-"""
+"""Records of jobs on several nodes in the state directory. `JobDocuments` describes the methods."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -39,7 +32,6 @@ class DirectoryJobDocuments(JobDocuments):
         self._store = DirectoryStore(state_dir)
         self._folder = state_dir / FOLDER
         self._index = JobIndex(state_dir, FOLDER, durable=True)
-        self._indexed_change = partial(backfill.indexed_change, self._index, self._folder)
 
     def get(self, job: str, kind: DocumentKind) -> Document | None:
         stored = self._store.get(_key(job, kind))
@@ -60,8 +52,7 @@ class DirectoryJobDocuments(JobDocuments):
                 job_may_run = kind == "record" and new and not new.get("stopped")
                 if job_may_run:
                     stack.enter_context(self._index.adding(job))
-                with self._indexed_change():
-                    self._store.put(key, new, stored.version if stored else None)
+                self._store.put(key, new, stored.version if stored else None)
                 return
 
     def forget(self, job: str) -> None:
@@ -76,26 +67,14 @@ class DirectoryJobDocuments(JobDocuments):
 
     @contextmanager
     def hold(self, job: str, kind: HoldKind) -> Iterator[None]:
-        with ExitStack() as stack:
-            # Creating the lock file changes the folder's modification time too.
-            with self._indexed_change():
-                stack.enter_context(self._store.hold(f"{FOLDER}/{job}.{kind}"))
+        with self._store.hold(f"{FOLDER}/{job}.{kind}"):
             yield
 
     def is_held(self, job: str, kind: HoldKind) -> bool:
         return bool(lock_is_held(self._folder / f"{job}.{kind}"))
 
     def candidates(self, has_ended: Callable[[str], bool]) -> set[str]:
-        backfilled_jobs = set[str]()
-        stamp = self._index.stamp
-        folder_mtime = backfill.modification_time(self._folder)
-        if folder_mtime is not None and folder_mtime != stamp:  # an older release may have written records
-            # Scan only the records that have changed since the stamp, unless the folder's time has gone
-            # backwards.
-            since = stamp if stamp is not None and stamp < folder_mtime else None
-            change_times = partial(backfill.change_times, self._folder, ".json", since)
-            backfilled_jobs = backfill.backfill_index(self._index, folder_mtime, change_times, has_ended)
-        return backfilled_jobs | self.listed()
+        return backfill.backfill_index(self._index, self._folder, ".json", has_ended) | self.listed()
 
     def listed(self) -> set[str]:
         return set(self._index.entries())

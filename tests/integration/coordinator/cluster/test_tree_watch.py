@@ -23,8 +23,9 @@ from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire import service
+from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.errors import UsageError
 from cw_snapshot.lab import certificates
 
 PATIENCE = 60
@@ -32,7 +33,7 @@ JOB = ClusterJob("job", 0, ["n1", "n1"], [], "")
 
 
 class Node(Agent):
-    state, old, hiccups = wire.JobFacts(state=wire.JobFacts.RUNNING), False, 0
+    state, refuses, hiccups = wire.JobFacts(state=wire.JobFacts.RUNNING), False, 0
 
     def start_services(self, address: str) -> None:
         pass
@@ -41,8 +42,8 @@ class Node(Agent):
         return self.state
 
     def watch(self, request: wire.JobQuery, context: grpc.ServicerContext) -> Iterator[wire.JobFacts]:
-        if self.old:
-            context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
+        if self.refuses:
+            context.abort(grpc.StatusCode.FAILED_PRECONDITION, remote_errors.to_text(UsageError(what="no")))
         if self.hiccups > 0:
             self.hiccups -= 1
             context.abort(grpc.StatusCode.UNAVAILABLE, "")
@@ -150,10 +151,9 @@ def test_a_node_that_answers_late_and_then_falls_silent(scene: Scene) -> None:
     assert scene.checker.liveness(JOB) == Liveness(lost=["n1"], causes={"n1": "silent"})
 
 
-def test_an_old_agent_is_polled(scene: Scene) -> None:
-    scene.node.old = True
-    scene.watch_until(lambda: scene.polls > 40)
+def test_a_refused_watch_is_no_loss_and_is_tried_again(scene: Scene) -> None:
+    scene.node.refuses = True
+    scene.watch_until(scene.changed.is_set)
     assert not scene.checker.is_watched(JOB)
-    assert not scene.changed.is_set()
-    scene.node.state = wire.JobFacts(state=wire.JobFacts.ENDED)
-    assert scene.checker.liveness(JOB).ended
+    scene.node.refuses = False
+    scene.watch_until(lambda: scene.checker.is_watched(JOB))

@@ -11,13 +11,14 @@ from cw_snapshot.coordinator.operations.executor import RestorePlacement
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster_record import document_of
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 FINDING = Finding("code", Severity.WARNING, "what", "evidence", "fix")
 TAKEN = ClusterJob("j", 1, ["a", "gone"], [], "then", lease=30)
-COMMIT = Mock(job="j", incarnation=1, summary={"cluster_job": TAKEN.to_migration_json()})
+COMMIT = Mock(job="j", incarnation=1, summary={"cluster_job": document_of(TAKEN)})
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -28,7 +27,6 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.jobs.index import backfill, entries
 from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
-from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords, running_jobs_of
 from tests.support.coordinator.index import end, on_nodes, record_of
 from tests.support.coordinator.jobs import IDLE, cluster
@@ -153,24 +151,6 @@ def test_a_search_that_is_cut_short_or_can_not_write(tmp_path: Path) -> None:
                         running(store)
             assert running(store) == ["a", "b"]
             shutil.rmtree(tmp_path / "running")
-
-
-def test_what_an_older_release_starts_later(tmp_path: Path) -> None:
-    """tests/release/test_upgrade.py has the jobs with a cw-init."""
-    store, jobs = tree_store(tmp_path, 1), ClusterJobStore(tmp_path)
-    as_a_release(store, "again", runs=False)
-    on_nodes_as_a_release(tmp_path, on_nodes("again", stopped=True))
-    assert (running(store), jobs.active()) == ([], [])
-    index = entries.JobIndex(tmp_path, "cluster-jobs")
-    os.utime(tmp_path / "cluster-jobs", ns=(stamp := index.stamp - 10**8, stamp))  # time passes
-    index.mark_complete(stamp)
-
-    Path(store.find("again").record.status).unlink()
-    StandbyRegistry(tmp_path).bind(os.getpid(), "again")
-    on_nodes_as_a_release(tmp_path, on_nodes("again", incarnation=1))
-    jobs.save(on_nodes("ours"))
-    assert running(store) == ["again"]
-    assert [job.id for job in jobs.active()] == ["again", "ours"]
 
 
 def test_what_leaves_the_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -174,7 +174,7 @@ def test_a_replay_that_ends_in_another_rollback_gives_its_trees(nodes, restored_
     again = [replace(tree, incarnation=2) for tree in RESTORED]
     nodes.answers = lambda now: survey(*(marked if now < restored_at else again))
     ask = nodes.rollback.cluster.connect().__enter__()["n1"].ask
-    ask.side_effect = [{"report": {"reason": why}, "traffic": {"disk_bytes": 3}} for why in ("a", "b")]
+    ask.side_effect = [{"report": {"reason": why, "disk_bytes": 3}} for why in ("a", "b")]
     trees, report = StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)
     assert (trees, report.reason, report.disk_bytes) == (again, "b", 3)
 
@@ -183,14 +183,6 @@ def test_a_job_may_finish_right_after_its_replay(nodes):
     nodes.answers = lambda _: survey(LOST)
     nodes.rollback.cluster.connect().__enter__()["n1"].ask.return_value = {"report": {"steps_lost": 0}}
     assert StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)[0] == RESTORED
-
-
-def test_a_later_agent_may_add_to_the_report_of_a_replay(nodes):
-    nodes.answers = lambda _: survey(*RESTORED)
-    ask = nodes.rollback.cluster.connect().__enter__()["n1"].ask
-    ask.return_value = {"report": {"steps_lost": 0, "new": 1}, "traffic": {"newer": 2}}
-    _, report = StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)
-    assert report.steps_lost == 0
 
 
 def test_a_signal_ends_the_waits_for_a_rescue_and_a_replay(nodes, monkeypatch):

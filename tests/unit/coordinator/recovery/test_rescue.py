@@ -167,9 +167,9 @@ def test_only_what_the_dead_node_had_is_copied():
 class FakeNodes(same_step.SameStepRecovery):
     """Rank 0 has died. Each other rank has a node, which notes what it is asked."""
 
-    def __init__(self, prints, older=()):
+    def __init__(self, prints):
         super().__init__("a", None, [f"n{rank}" for rank in range(1, len(prints))])
-        self.prints, self.older, self.asked = prints, older, []
+        self.prints, self.asked = prints, []
         self.rescue([(name, 0) for name in self._awake], "s")
 
     def _ask(self, topic, questions, _limit):
@@ -185,8 +185,6 @@ class FakeNodes(same_step.SameStepRecovery):
         )
         report = {"world": len(self.prints), "step": 9, "at_gate": False, "unusable": ""}
         report |= {"own": own, "mirrored": mirrored}
-        if rank in self.older:
-            return {"reports": [report], "problems": [], "kept": []}
         if question["digests"]:
             _digest_fingerprints(report)
         return {"reports": [report], "problems": [], "kept": [], "excerpts": []}
@@ -202,12 +200,6 @@ def test_replicas_are_found_by_digests_and_few_nodes_get_the_whole_plan():
 def test_single_fingerprints_are_asked_for_if_a_group_has_no_donor():
     recovery = FakeNodes([[1, 2], [1, 3], [4, 2]])
     assert recovery._stored_plan["plan"]["sources"] == {"0": [1, 2]}
-
-
-def test_an_older_agent_gets_the_whole_plan():
-    recovery = FakeNodes([[1, 2]] * 12, older=[2])
-    assert recovery.target == 9
-    assert "parts" not in recovery.asked[-1]["n2"]["kept"]
 
 
 def test_steps_after_the_mirrors_version_are_computed_again_and_not_lost():

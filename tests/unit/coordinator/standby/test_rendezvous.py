@@ -10,7 +10,9 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
 
 def standby(tree, trees=2, owner="uid:1"):
-    return Standby("job", tree, trees, "n1", TargetContainer(Placeholder(1, 1), owner, None))
+    return Standby(
+        "job", tree, trees, "n1", TargetContainer(Placeholder(1, 1), owner, None), deciding=tree == 0
+    )
 
 
 def test_strangers_do_not_disturb():

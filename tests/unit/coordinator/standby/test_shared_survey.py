@@ -8,13 +8,13 @@ import pytest
 
 from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.node.topics import UnknownTopicError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
 from cw_snapshot.coordinator.protocol.wire.agent_pb2 import NodeFacts
 from cw_snapshot.coordinator.standby import peers
 from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey, arbiters_among
 from cw_snapshot.coordinator.standby.waiting import spare, stay
+from cw_snapshot.errors.versions import VersionDiffersError
 from tests.support.coordinator.arbiters import Arbiters, caller_on
 
 PAUSE = 5
@@ -120,8 +120,8 @@ def test_a_large_job_is_not_surveyed_during_its_restore(monkeypatch, trees, answ
     assert sight is (None if surveys else spare.ObservedJobState.GATHERS)
 
 
-def test_with_older_agents_each_surveys(cluster):
-    cluster.errors = dict.fromkeys(cluster.nodes, UnknownTopicError(topic="survey-turn"))
+def test_if_all_arbiters_refuse_each_surveys(cluster):
+    cluster.errors = dict.fromkeys(cluster.nodes, VersionDiffersError(versions={"n1": "1"}, ours="2"))
     assert [standby(cluster, node)() for node in ("n2", "n3")] == ["n2", "n3"]
 
 

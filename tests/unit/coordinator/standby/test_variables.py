@@ -14,12 +14,10 @@ from cw_snapshot.coordinator.standby.waiting import stay
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
-NEWER = asdict(Standby("job", 0, 2, "n1", TargetContainer(Placeholder(1, 1), "", None), connects_early=True))
-OLDER = {name: value for name, value in NEWER.items() if name != "connects_early"}
+WAITING = asdict(Standby("job", 0, 2, "n1", TargetContainer(Placeholder(1, 1), "", None)))
 
 
-@pytest.mark.parametrize("second", [NEWER, OLDER])
-def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
+def test_nccl_connects_early_in_all_trees(monkeypatch):
     caller = MagicMock(job="job", environment={}, alone=False)
     variables, word = [], {}
     caller.request.stay = caller.request.run = caller.request.spare = caller.request.hide_gap = False
@@ -35,11 +33,11 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
             "start_command",
             lambda *_, **how: variables.append(first_start._variables(caller, {}, **how)),
         )
-    standbys = [Standby.from_json(NEWER), Standby.from_json(second)]
+    standbys = [Standby.from_json(WAITING | {"tree": tree}) for tree in (0, 1)]
     resume_or_start.resume_or_start(caller, GatheredStandbys(standbys), is_rollback=False)
     caller.standbys.pop_answer.return_value = word
     on_begin._wait_for_decision(caller, MagicMock(), 0)
-    assert [one.get("NCCL_RUNTIME_CONNECT") for one in variables] == ["0" if second is NEWER else None] * 2
+    assert [one.get("NCCL_RUNTIME_CONNECT") for one in variables] == ["0", "0"]
 
 
 @pytest.mark.parametrize(
@@ -54,7 +52,9 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
 )
 def test_all_trees_get_the_same_step_hook_or_none(asked, policy, expected, monkeypatch):
     monkeypatch.setattr(first_start, "same_step_policy", lambda *_: policy)
-    standbys = [Standby.from_json(NEWER | {"tree": tree, "same_step": one}) for tree, one in enumerate(asked)]
+    standbys = [
+        Standby.from_json(WAITING | {"tree": tree, "same_step": one}) for tree, one in enumerate(asked)
+    ]
     if isinstance(expected, bool):
         assert first_start.gets_hook(MagicMock(), standbys) is expected
     else:
@@ -74,7 +74,7 @@ def test_the_standby_knows_that_its_job_runs_before_the_replay_is_led(monkeypatc
     )
     monkeypatch.setattr(stay, "unused_incarnation", lambda *_: 1)
     monkeypatch.setattr(stay, "prepare_replay", lambda *_: calls.replay)
-    resume_or_start.resume_or_start(caller, GatheredStandbys([Standby.from_json(NEWER)]), is_rollback=True)
+    resume_or_start.resume_or_start(caller, GatheredStandbys([Standby.from_json(WAITING)]), is_rollback=True)
     caller.afterwards()
     assert [name for name, *_ in calls.method_calls] == ["send", "replay.lead"]
     assert calls.send.call_args.args[1].startswith("restored ")

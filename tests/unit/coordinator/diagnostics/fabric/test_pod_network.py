@@ -8,15 +8,13 @@ import pytest
 
 from cw_snapshot.cli.network_probe_cmd import verdict_lines
 from cw_snapshot.cli.status_page.fabric_picture import network_section
-from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesConfig
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.diagnostics.fabric import audit_findings
 from cw_snapshot.coordinator.diagnostics.fabric.run import ProbeRun
 from cw_snapshot.coordinator.node.probing import answers
 from cw_snapshot.snapshot.network import netns
 from tests.support import fabric_verdicts
 from tests.support.coordinator.fat_tree import FatTree
-
-IN_KUBERNETES = KubernetesConfig("cw-snapshot-store")
 
 
 def test_an_agent_knows_whose_network_it_has(monkeypatch, tmp_path):
@@ -34,19 +32,11 @@ def test_an_agent_says_so_with_each_reading(monkeypatch):
     assert answers.read_run("n1", None, {"run": "a"}) == {"pod_network": True}
 
 
-@pytest.mark.parametrize(
-    ("said", "store", "wanted"),
-    [
-        ({"pod_network": True}, None, True),
-        ({"pod_network": False}, IN_KUBERNETES, False),
-        ({}, IN_KUBERNETES, True),
-        ({}, None, False),
-    ],
-)
-def test_the_agents_decide_and_for_older_ones_the_store(monkeypatch, said, store, wanted):
-    readings = {node: answer | said for node, answer in FatTree(2).answers.items()}
+@pytest.mark.parametrize("wanted", [True, False])
+def test_the_agents_decide(monkeypatch, wanted):
+    readings = {node: answer | {"pod_network": wanted} for node, answer in FatTree(2).answers.items()}
     monkeypatch.setattr(ProbeRun, "_read", lambda *_: readings)
-    file = ClusterFile(Path(), {}, Path(), Path(), Path(), store=store)
+    file = ClusterFile(Path(), {}, Path(), Path(), Path())
     assert ProbeRun("a", {}, file).verdict().to_json()["pod_network"] is wanted
 
 

@@ -35,35 +35,24 @@ def test_a_stop_outlasts_the_restore_that_it_aborts(tmp_path):
     assert jobs.find("j") == replace(old, stop_asked=True)
 
 
-def test_a_move_keeps_the_findings_where_older_versions_ignore_them(tmp_path):
-    jobs, job = (
-        ClusterJobStore(tmp_path),
-        ClusterJob("job", 0, ["a"], [], "2001", start_findings=[{"code": "x"}]),
-    )
-    jobs.save(job)
-    jobs.save_migration(OpenMigration("move", "job", "a", ["a", "b"], asdict(replace(job, nodes=["b"]))))
-    move = jobs.open_migration("job")
-    assert "start_findings" not in move.after
-    jobs.record_outcome(move, "went")
-    assert jobs.find("job") == replace(job, nodes=["b"], first_nodes=["a"])
-
-
 OURS = ClusterJob("job", 0, ["a"], [], "2001", user="u", kind="containers", should_run=True)
+EARLIER = {"id": "job", "incarnation": 0, "nodes": ["b"], "command": [], "started": "2001", "user": "u"}
+"""A record as an earlier release has stored it."""
 
 
-def test_a_move_keeps_what_older_releases_would_refuse(tmp_path):
+def test_a_stored_move_with_fewer_fields_keeps_those_of_the_record(tmp_path):
     jobs = ClusterJobStore(tmp_path)
-    jobs.save(OURS)
-    jobs.save_migration(OpenMigration("move", "job", "a", ["a", "b"], asdict(replace(OURS, nodes=["b"]))))
+    jobs.save(replace(OURS, start_findings=[{"code": "x"}]))
+    jobs.save_migration(OpenMigration("move", "job", "a", ["a", "b"], EARLIER))
     move = jobs.open_migration("job")
-    assert {*move.after, *OURS.to_migration_json()}.isdisjoint({"kind", "should_run", "stopping"})
     jobs.record_outcome(move, "went")
+    assert jobs.find("job") == replace(OURS, nodes=["b"], first_nodes=["a"], start_findings=[{"code": "x"}])
     jobs.follow(move.job_after)
     assert (jobs.find("job").in_containers, jobs.find("job").should_run) == (True, True)
 
 
-def test_a_record_that_an_older_release_has_rewritten():
-    older = OURS.to_migration_json() | {"user": "", "owner": "uid:7"}
+def test_a_record_of_an_earlier_release():
+    older = EARLIER | {"user": "", "owner": "uid:7"}
     assert (ClusterJob(**older).should_run, ClusterJob(**older).in_containers) == (None, True)
     assert ClusterJob(**older | {"stop_asked": True}).should_run is False
 
