@@ -56,7 +56,7 @@ class StepSurvey:
 
     @property
     def withholds_exits(self) -> bool:
-        """Whether all wrappers and agents can hide an exit from Slurm. Those of release c2abaf65 can't."""
+        """Whether all wrappers can hide an exit from Slurm. Those of release c2abaf65 can't."""
         return all(task.get("withholds_exit") for task in self.tasks)
 
     @property

@@ -201,8 +201,8 @@ def _on_recovery_signal(number: int, _: FrameType | None) -> None:
 
 def recovery_signals(pid: int, patience: float) -> list[tuple[int, float]]:
     """Return the signals with which a recovery ends the command of a take or migration, each with the seconds
-    to wait for that afterwards. A stopped command is killed sooner, and so is one of an earlier release,
-    which knows only SIGTERM.
+    to wait for that afterwards. A stopped command is killed sooner, and so is one without a handler
+    for `_RECOVERY_SIGNAL`.
 
     :param patience: the seconds for an orderly abort.
     """

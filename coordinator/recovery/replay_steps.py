@@ -47,7 +47,6 @@ class ReplayStepCounter:
             if plan["start"] > self._snapshot_step:
                 reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
             if any(state.get("tolerant") for state in states):
-                # Part of `reason`: an older `recover` would refuse a standby's report with a new field.
                 doubt = max(state.get("doubt", "") for state in states)
                 reason = "; ".join(filter(None, [reason, _TOLERANT, doubt]))
         else:

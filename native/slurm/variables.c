@@ -91,7 +91,7 @@ int cw_set_variables(const struct task *task)
 {
 	char host[128];
 
-	/* A step inherits what its batch script was given, and a job of an older release passes its host on. */
+	/* A step inherits what its batch script was given, and a script that c2abaf65 has started passes its host on. */
 	cw_remove_added("");
 	if (!strncmp(cw_variable("NCCL_HOSTID"), HOST_PREFIX, strlen(HOST_PREFIX)))
 		unsetenv("NCCL_HOSTID");
@@ -116,9 +116,6 @@ int cw_set_variables(const struct task *task)
 		else if (value && !(shares_nodes && !strcmp(name, "CWSNAP_NCCL_KEEP")))
 			cw_add_variable(name, value);
 	}
-	/* An older runner publishes NCCL's variables themselves. */
-	if (!getenv(OFFER_VARIABLE))
-		cw_add_variable("NCCL_HOSTID", host);
 	/* Before an NCCL that the user preloads. But AddressSanitizer must be the first. */
 	preload("libcwnccl.so", strstr(cw_variable("LD_PRELOAD"), "asan") != NULL);
 	return 1;

@@ -185,7 +185,7 @@ void cw_read_options(struct options *o, int argc, char **argv)
 		o->pod |= found == POD;
 		o->needs_entry_point |= found == ENTRY_POINT;
 		o->stay |= found == STAY;
-		/* Admission uses this option and no new one, since a node's cw-standby may be of an older release. */
+		/* In a pod, admission asks for the driver's word by this option. */
 		o->needs_drivers_word |= found == PROOF;
 		named |= found == JOB_ID;
 		if (!cw_add_field(o, known[index].name, known[index].has_arg ? optarg : ""))

@@ -218,7 +218,7 @@ static int follow_agent(int agent)
 	int gate = -1, code, served = 0;
 
 	for (char *word; (word = await(agent, FOR_EVER));) {
-		/* Only the driver gives a pod's restore up. An older agent would start the job instead. */
+		/* Only the driver gives a pod's restore up. */
 		if (options.pod && (!strncmp(word, "refused ", 8) || !strcmp(word, "fork"))) {
 			await(-1, REFUSED_MS);
 			return 0;

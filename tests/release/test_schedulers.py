@@ -135,7 +135,9 @@ def test_wrappers_get_the_answers_of_the_newest_release(name: str) -> None:
         for event, then in events.items():
             now, where = today[place][event], f"state {place}, {event}"
             assert now["said"] == then["said"], where
-            assert now["changes"].items() >= then["changes"].items(), where
+            # `eviction` has only repeated the stage of `save`.
+            changes = {path: value for path, value in then["changes"].items() if "eviction" not in path}
+            assert now["changes"].items() >= changes.items(), where
 
 
 @pytest.mark.parametrize("folder", GOLDEN)

@@ -100,22 +100,6 @@ def test_exported_images_go_on_after_an_upgrade(
     assert_counts_on(engine, 1)
 
 
-def test_jobs_that_the_release_starts_beside_todays_index(installed: Command, engine: Engine) -> None:
-    today = Command(TODAY, engine)
-
-    def listed(cw: Command) -> list[str]:
-        return [job["id"] for job in cw("ps")["jobs"]]
-
-    installed("run", "--job-id", "job", "--", *COUNTER)
-    assert listed(today) == ["job"]
-    snapshot = installed("take --stop", "job")["snapshot"]
-    assert listed(today) == []
-    installed("restore", snapshot)
-    installed("run", "--job-id", "old", "--", "sleep", "600")
-    today("run", "--job-id", "today", "--", "sleep", "600")
-    assert listed(today) == listed(installed) == ["job", "old", "today"]
-
-
 @pytest.mark.lab
 def test_an_upgrade_beneath_running_agents(installation: Installation, installed: Command) -> None:
     with installed.lab():

@@ -30,7 +30,7 @@ from cw_snapshot.coordinator.cluster.loss.trees import reconstruct_job
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.jobs.cluster_record import UNMIGRATED_FIELDS, document_of
+from cw_snapshot.coordinator.records.jobs.cluster_record import UNMOVED_FIELDS, document_of
 from cw_snapshot.coordinator.records.jobs.storage.shared import REBUILT_MARKS
 from cw_snapshot.coordinator.records.store.interface import ClusterStore
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
@@ -195,7 +195,7 @@ class RebuiltMark(TypedDict):
 
 def rebuilt_mark(job: ClusterJob) -> RebuiltMark:
     """Return the document that marks this very record as rebuilt. It no longer matches a changed record."""
-    marked = {name: value for name, value in document_of(job).items() if name not in UNMIGRATED_FIELDS}
+    marked = {name: value for name, value in document_of(job).items() if name not in UNMOVED_FIELDS}
     digest = hashlib.sha256(json.dumps(marked, sort_keys=True).encode()).hexdigest()
     return {"schema": "cw-snapshot/rebuilt-job/1", "sha256": digest}
 

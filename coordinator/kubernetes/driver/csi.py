@@ -81,7 +81,7 @@ class StandbyVolume:
     def _delay(self, context: Mapping[str, str]) -> None:
         namespace = context.get("csi.storage.k8s.io/pod.namespace")
         pod = context.get("csi.storage.k8s.io/pod.name")
-        if not (namespace and pod):  # the chart of release c2abaf65 does not ask the kubelet for them
+        if not (namespace and pod):  # only a CSIDriver with `podInfoOnMount` is told them
             return
         deadline = runtime.monotonic() + _LONGEST_CALL
         with dropping(CwError):  # a pod must start also while the API server is away

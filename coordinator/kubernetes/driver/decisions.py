@@ -191,7 +191,7 @@ def _facts_by_census(
         objection=_objection_by_census(record, census, now) or _why_elastic_run_goes_on(record, census),
         has_snapshot=generation.may_have_snapshot,
         # A Job makes the next pod as soon as the old one is deleted, perhaps before the save has begun.
-        save_is_due=generation.eviction != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN,
+        save_is_due=generation.eviction_stage != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN,
         failures=generation.failures,
         obstacle=generation.obstacle,
     )
@@ -205,7 +205,7 @@ def _objection_by_census(record: PodRunRecord, census: PodCensus, now: float) ->
         return StartAnew(OutcomeCause.OWN_END, "a pod has finished")
     # cw-standby may not have reported its rank's end: on cgroup v2, a lack of memory kills it too. So look
     # at the pods' states, but ignore failures from before this generation or during an eviction.
-    excused_until = now if generation.eviction else max(generation.since, generation.evicted_at)
+    excused_until = now if generation.eviction_stage else max(generation.since, generation.evicted_at)
     if census.out_of_memory_at > excused_until:
         return StartAnew(OutcomeCause.OWN_END, "a pod has run out of memory")
     if census.failed_at > excused_until and record.run.size == 1:  # one of several may only have lost a peer

@@ -153,7 +153,7 @@ class PodRunControl:
         if record and self._may_be_resumed(record, pod_object):
             labels = self._node_labels(pod_object) if stop_signal.may_lose_node(signal, pod_object) else {}
             notice = stop_signal.notice_of(signal, pod_object, labels)
-            takes = None if record.generation.eviction else self.documents.takes_of(record.job)
+            takes = None if record.generation.eviction_stage else self.documents.takes_of(record.job)
             cost = takes.save_cost() if takes else None
             generation = self.documents.change_generation(
                 pod.namespace,
@@ -173,7 +173,7 @@ class PodRunControl:
         read = cache(self._read)
         if is_over(record.run, read):  # as when its user deletes it
             return False
-        if record.generation.eviction or stopped_pod is None:
+        if record.generation.eviction_stage or stopped_pod is None:
             return True
         if read_switch(self.documents.store).is_off:
             return False

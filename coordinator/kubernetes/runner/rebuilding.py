@@ -42,7 +42,7 @@ def is_behind(stored: PodRunRecord | None, copy: RecordInSnapshot[PodRunRecord])
         return copy.record.generation.since > generation.since
     if stored.job != copy.job or generation.state == "ended":
         return False
-    has_seen_save = generation.eviction or generation.last_end
+    has_seen_save = generation.eviction_stage or generation.last_end
     return not generation.may_have_snapshot or (copy.is_save and not has_seen_save)
 
 

@@ -193,7 +193,7 @@ class PodSteerer:
             for key, record in records.items()
             if key not in self._runs or self._runs[key].read_after != _saved_at(record)
         ]
-        stale.sort(key=lambda item: not item[1].generation.eviction)
+        stale.sort(key=lambda item: not item[1].generation.eviction_stage)
         repository = open_repository(settings) if stale else None
         for key, record in stale[:_SNAPSHOTS_IN_A_LOOK]:
             assert repository is not None

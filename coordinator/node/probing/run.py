@@ -182,6 +182,7 @@ class NodeProbeRun:
             plan=plan_digest,
             seconds=asked_at - since,
             nics=[],
+            pod_network=False,  # `answers.read_run` finds it out
             flows=columns,
             addresses=[],
             routes=[],

@@ -72,6 +72,10 @@ SLURM_TEXTS = _COMMON_TEXTS | {
         "it started before its node had the plugin and a policy that protects it",
         "the job will be protected when it next starts; if it is not, check plugstack.conf on that node",
     ),
+    "old-plugin": (
+        "its batch script was started by a plugin that was built before version 0.3.0",
+        "build the plugin again with `cw-snapshot cluster plugin`, and restart the job",
+    ),
     "not-wrapped": (
         "the plugin could not start cw-task for it",
         "make cw-task executable for all users; give srun a program that exists, without --multi-prog",

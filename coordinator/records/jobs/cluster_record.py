@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from cw_snapshot.snapshot.findings import FindingJson
     from cw_snapshot.storage.format.commit import Commit
 
-UNMIGRATED_FIELDS = (
+UNMOVED_FIELDS = (
     "kind",
     "should_run",
     "exit_code",
@@ -24,7 +24,7 @@ UNMIGRATED_FIELDS = (
     "folder",
     "mentioned_paths",
 )
-"""The fields that no migration changes. A migration that 0.3.0 or an earlier release has stored lacks them."""
+"""The fields that no migration changes. The stored migrations of earlier releases lack them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +129,7 @@ class ClusterJob:
 
         A migration can't know of a stop that was requested meanwhile.
         """
-        preserved_fields = {name: getattr(self, name) for name in (*UNMIGRATED_FIELDS, "stop_asked")}
+        preserved_fields = {name: getattr(self, name) for name in (*UNMOVED_FIELDS, "stop_asked")}
         return replace(after, **preserved_fields)
 
     @property

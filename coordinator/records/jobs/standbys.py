@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict, final
 
@@ -195,8 +195,11 @@ class Standby:
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Standby:
+        """Ignore unknown fields: agents of any version describe their standbys."""
         target = {**document["target"], "placeholder": Placeholder(**document["target"]["placeholder"])}
-        return cls(**{**document, "target": TargetContainer(**target)})
+        known = {name: document[name] for name in document.keys() & {entry.name for entry in fields(cls)}}
+        known["target"] = TargetContainer(**target)
+        return cls(**known)
 
 
 @final

@@ -117,11 +117,9 @@ class RunGeneration:
     """When the generation started, or was last restored."""
     has_snapshot: bool = False
     eviction: _Eviction = ""
-    """The stage of `save` for release c2abaf65, whose drivers and agents drop `save` when they write. It is
-    `saving` also after a save, and empty if no pod is being evicted.
-    """
+    """Only read, and only without `save`: release c2abaf65 has stored no more than this of a save."""
     evicted_at: float = 0
-    """When that eviction began; once it is over, when it ended."""
+    """When the last eviction began; once it is over, when it ended."""
     census: PodCensus | None = None
     census_claimed_at: float = 0
     """When a rank last took on the task of listing the pods for `census`."""
@@ -155,9 +153,14 @@ class RunGeneration:
     """What rank 0's agent has found against every snapshot, once no rank ran any more."""
 
     @property
+    def eviction_stage(self) -> _Eviction:
+        """Empty if no pod is being evicted, and `saving` also after a save."""
+        return _EVICTIONS.get(self.save.stage, "saving") if self.save else self.eviction
+
+    @property
     def may_have_snapshot(self) -> bool:
         """Whether a snapshot may exist. A take may have committed one, and died before recording that."""
-        return self.has_snapshot or self.eviction == "saving"
+        return self.has_snapshot or self.eviction_stage == "saving"
 
     @property
     def can_signal(self) -> bool:
@@ -180,8 +183,8 @@ class RunGeneration:
         return replace(
             self,
             save=save,
-            eviction=_EVICTIONS.get(save.stage, "saving"),
-            evicted_at=self.evicted_at if self.eviction else now,
+            eviction="",
+            evicted_at=self.evicted_at if self.eviction_stage else now,
             has_snapshot=self.has_snapshot or save.is_saved,
         )
 
@@ -190,7 +193,7 @@ class RunGeneration:
 
         :param is_reported: whether a runner has published its `PodJobTakes`.
         """
-        if self.eviction:
+        if self.eviction_stage:
             is_saved = self.save.is_saved if self.save else self.eviction == "saving"
             noticed_at = self.save.notice.at if self.save else self.evicted_at
             how = LastEnd(is_saved, had_signal=True, is_cached=bool(self.save and self.save.is_cached))
@@ -208,7 +211,7 @@ class RunGeneration:
 
     def after_eviction(self, now: float) -> RunGeneration:
         """Return the generation with its eviction, if there is one, marked as over."""
-        if not self.eviction:
+        if not self.eviction_stage:
             return self
         return replace(self, has_snapshot=self.may_have_snapshot, save=None, eviction="", evicted_at=now)
 

@@ -7,8 +7,8 @@ polls. Such a command shows that it lives by a hold in the store; without it, it
 
 A recovery aborts a job's takes and migrations with SIGRTMIN+1. The first signal acts as SIGTERM does, but
 names the recovery in the error. Later signals, after 0.3, 0.8 and 1.8 s, also interrupt the cleanup, which
-may be waiting for the dead node. SIGKILL follows 3 s after the last. A command that is stopped or of an
-earlier release gets SIGTERM, and SIGKILL after 0.3 s.
+may be waiting for the dead node. SIGKILL follows 3 s after the last. A command that is stopped or has no
+handler for it gets SIGTERM, and SIGKILL after 0.3 s.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ class FleetRule:
     gpu: bool
     wait_seconds: int
     save: SaveOptions | None = None
-    """None if a runner of release c2abaf65 has published the rule. It saves the jobs itself."""
+    """None in a rule that c2abaf65 has stored. Nothing is saved by it until a runner has replaced it."""
 
     def covers_partition(self, partition: str) -> bool:
         return _matches_any(partition, self.partitions)

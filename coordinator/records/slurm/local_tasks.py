@@ -22,7 +22,7 @@ ADOPTED = b"A"
 SAVED = b"S"
 _MEMFD_NAME = "/memfd:cw-task (deleted)"
 _WITHHOLDS_EXIT = "/memfd:cw-task-withholds-exit (deleted)"
-"""A wrapper that has this empty memfd asks the question `exit`. Older agents refuse any other first one."""
+"""A wrapper that has this empty memfd asks the question `exit`. That of c2abaf65 does not."""
 _START = re.compile(r"/memfd:cw-task-start ([0-9]{1,9}) ")
 """Begins the name of another empty memfd, with the number of the wrapper's container."""
 _MOST_BYTES = 64 << 10

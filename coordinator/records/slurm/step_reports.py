@@ -75,9 +75,9 @@ class ReportedSteps:
         reports = {node: get_as(store, _key(node), StepReport) for node in nodes}
         return cls({node: report for node, report in reports.items() if report}, now)
 
-    def covers(self, nodes: Collection[str]) -> bool:
-        """Return whether all these nodes have agents that report."""
-        return self._current.issuperset(nodes)
+    def unreported(self, nodes: Collection[str]) -> set[str]:
+        """Return those of the nodes that have no recent report."""
+        return set(nodes) - self._current
 
     def add(self, number: int, step: str, nodes: Collection[str]) -> None:
         self._nodes_by_step.setdefault(number, {}).setdefault(step, set()).update(nodes)

@@ -15,7 +15,6 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.slurm.fleet_rules import SOCKET
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.slurm.node import containers
-from cw_snapshot.legacy.slurm_scripts import would_fail_at_step
 from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
@@ -26,6 +25,8 @@ from cw_snapshot.snapshot.runtimes import sandboxes
 from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client, uid_of
 
 _STATE_VARIABLE = "SLURM_CW_SNAPSHOT"
+_HOST_VARIABLE = "SLURM_CW_SNAPSHOT_HOST"
+"""The plugin gives this to each batch script, so that a resumed one can start steps (moved_script.h)."""
 _LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")
 _MPI_DAEMONS = ("orted", "prted", "hydra_")
 _LOG_NAMES = (".log", ".out", ".err", "/log", "/log.txt")
@@ -133,8 +134,7 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
         return UnprotectedReason("piped-output", reader)
     for pid, name in names.items():
         with dropping(OSError, procfs.ProcessGoneError):  # it has exited
-            starts_steps = is_batch and (name == "srun" or would_fail_at_step(reaper, pid))
-            if starts_steps:
+            if is_batch and name == "srun":
                 return UnprotectedReason("between-steps")
             if _is_in_container(pid, reaper):
                 return _of_unwrapped_container(pid, reaper)
@@ -145,6 +145,9 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
             return UnprotectedReason("container-mounts")
 
     variables = environment_of(reaper)
+    # A site's plugin outlives our upgrades. With that of c2abaf65, a resumed script's next srun would fail.
+    if is_batch and _HOST_VARIABLE not in variables:
+        return UnprotectedReason("old-plugin")
     is_mpi_daemon = not is_batch and names.get(root, "").startswith(_MPI_DAEMONS)
     if is_mpi_daemon or has_mpi_client(reaper, variables):
         return UnprotectedReason("mpi", "it uses MPI")

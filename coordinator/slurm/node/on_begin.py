@@ -44,6 +44,7 @@ from cw_snapshot.coordinator.slurm.node.handlers import trees_of_task
 from cw_snapshot.coordinator.slurm.node.tasks import wrapped_task
 from cw_snapshot.coordinator.slurm.rules.attempts import enter_attempt, is_of_another_job
 from cw_snapshot.coordinator.slurm.rules.rebuilding import may_be_behind, rebuild_record
+from cw_snapshot.coordinator.slurm.rules.steering import requeues_for_other_nodes
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
@@ -117,9 +118,6 @@ def _begin_script(caller: CallingTask, record: SlurmJobRecord | None, seconds_le
 
     if record.attempt < job.attempt:
         record = enter_attempt(documents, record, job)
-    # An agent of c2abaf65 may load this file after an upgrade, and lacks what steering imports.
-    from cw_snapshot.coordinator.slurm.rules.steering import requeues_for_other_nodes
-
     if requeues_for_other_nodes(caller.settings, documents, record, job):
         return "wait"
     record = documents.change_if_needed(record, lambda stored: setattr(stored, "has_begun", True))

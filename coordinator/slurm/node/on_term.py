@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.notice import (
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
 from cw_snapshot.coordinator.records.protection_switch import read_switch
-from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule, rule_for
+from cw_snapshot.coordinator.records.slurm.fleet_rules import rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.saves import change_save
 from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
@@ -37,7 +37,6 @@ from cw_snapshot.coordinator.slurm.node.on_exit import OVERTIME_SECONDS
 from cw_snapshot.coordinator.slurm.node.saver_start import keep_saver
 from cw_snapshot.coordinator.slurm.rules.notices import ask_for_saves, preemption_notice
 from cw_snapshot.errors import CwError
-from cw_snapshot.legacy.slurm_saves import state_of_runners_save
 
 _log = logging.getLogger(__name__)
 _FIRST_RANKS_SECONDS = 3
@@ -101,12 +100,15 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
     notice = preemption_notice(job, has_handler=handles_signal)
     if record and step in record.saves:
         return _follow(caller, record, notice)
-    rule = _rule_of(caller, job)
-    if rule and rule.mode != "protect":
+    if record and record.save == "failed":
         return None
-    if rule is None or rule.save is None:
-        return state_of_runners_save(notice, record.save if record else "")
-    if record and record.save in ("failed", "saved"):
+    fleet = documents.fleet()
+    if fleet is None:  # the store has lost the rules, and the runner may yet save or requeue the job
+        return SaveState(notice)
+    if record and record.save == "saved":
+        return None
+    rule = rule_for(fleet.rules, job.partition, job.account, job.user)
+    if not (rule and rule.mode == "protect" and rule.save):
         return None
 
     # The runner may yet adopt a step that has just started.
@@ -143,11 +145,6 @@ def _count_missed_save(caller: CallingTask, record: SlurmJobRecord | None, job: 
         cause = OutcomeCause.NOT_BEGUN if had_grace_time else OutcomeCause.SHORT_NOTICE
         counted = CountedOutcome(step.id, str(record.attempt), JobOutcome.NOT_SAVED, cause, now)
         count_outcome(caller.documents.store, counted)
-
-
-def _rule_of(caller: CallingTask, job: SqueueJob) -> FleetRule | None:
-    fleet = caller.documents.fleet()
-    return rule_for(fleet.rules, job.partition, job.account, job.user) if fleet else None
 
 
 def _follow(caller: CallingTask, record: SlurmJobRecord, notice: StopNotice) -> SaveState | None:

@@ -12,16 +12,16 @@ from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.step_reports import ReportedSteps
 from cw_snapshot.coordinator.records.store.interface import ClusterStore
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
-from cw_snapshot.legacy.slurm_steps import add_listed_steps
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+
+UNKNOWN_STEP = "unknown"
+"""Stands for whatever runs on the nodes that have no recent report."""
 
 
 def steps_of_fleet(store: ClusterStore, cluster: Cluster, records: Iterable[SlurmJobRecord]) -> ReportedSteps:
     """Return the steps of all jobs. A running step of these `records` is missing only if it has ended."""
     steps = ReportedSteps.read(store, runtime.time())
     attempts = [(record, node_lists.parse(record.nodes)) for record in records if not record.is_over]
-    if not all(steps.covers(nodes) for _, nodes in attempts):
-        add_listed_steps(steps)
 
     # A step may have been restored before its nodes have reported it, and the store may have lost a report.
     missing = {
@@ -38,8 +38,7 @@ def steps_of_fleet(store: ClusterStore, cluster: Cluster, records: Iterable[Slur
 
 
 def steps_of_job(store: ClusterStore, job: SqueueJob) -> dict[str, list[str]]:
-    """Return the nodes of each step of one job, as they were a few seconds ago."""
+    """Return the nodes of each step of one job, as they were a few seconds ago, and of `UNKNOWN_STEP`."""
     steps = ReportedSteps.read(store, runtime.time(), job.nodes)
-    if not steps.covers(job.nodes):
-        add_listed_steps(steps, f"--jobs={job.number}")
+    steps.add(job.number, UNKNOWN_STEP, steps.unreported(job.nodes))
     return steps.of_job(job.number, job.nodes)

@@ -150,7 +150,7 @@ class SaveSupervisor:
                 return False
 
         is_on_node = await asyncio.to_thread(self._start_on_node, step)
-        if not is_on_node:  # its agent is of release c2abaf65, or is restarting
+        if not is_on_node:  # its agent is restarting, for example
             saver = python_module(SAVER, record.number, step.step, record.uid)
             await self.executor.run_program(saver, self.rules)
         return True

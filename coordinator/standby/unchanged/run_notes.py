@@ -66,7 +66,7 @@ def note_failure_in_repeated_work(caller: StandbyClient) -> bool:
     """Have the run start from the top once all its ranks have ended. Return whether it will."""
 
     def mark_failed(stored: RunGeneration) -> RunGeneration:
-        is_own_failure = stored.state == "adopted" and not stored.eviction
+        is_own_failure = stored.state == "adopted" and not stored.eviction_stage
         return replace(stored, failed_repeating_work=True) if is_own_failure else stored
 
     with dropping(CwError):

@@ -91,7 +91,10 @@ class PodRunSaver:
         """Return whether the run has gone on without this save. To record it would spoil the next one."""
         if generation.state != "adopted" or generation.since > self._began:
             return True
-        return not generation.eviction and max(generation.evicted_at, generation.restoring_at) > self._began
+        return (
+            not generation.eviction_stage
+            and max(generation.evicted_at, generation.restoring_at) > self._began
+        )
 
     def await_signal(self) -> None:
         caller = self._caller

@@ -107,7 +107,7 @@ def at_stop_signal(
     if generation.state != "adopted":
         return generation
     save = generation.save_with(notice)
-    if not generation.eviction:
+    if not generation.eviction_stage:
         # Starting the saver costs a second or more of a notice that is short already.
         tried = save.begun(cost or SaveCost(), now)
         save = save if tried.is_open else tried
@@ -125,7 +125,7 @@ def run_returns(generation: RunGeneration) -> bool:
 
 def at_own_end(generation: RunGeneration, now: float, *, is_deleted: bool) -> RunGeneration:
     """Note that a rank has exited without a stop signal. In an eviction, it has only lost its peer."""
-    if generation.state != "adopted" or generation.eviction:
+    if generation.state != "adopted" or generation.eviction_stage:
         return generation
     if is_deleted:
         why = "it has ended before its stop signal, as a preStop hook can make it"

@@ -301,7 +301,7 @@ def _is_still_late(tree: TreeRecord, answer: ContainerTreesAnswer) -> bool:
 
 
 def _file_policy(order: RollbackOrder) -> FilePolicy:
-    """Older standbys don't know `set-aside`, so an order has `rewind` and a flag for it."""
+    """An order is stored with `rewind` and a flag in place of `set-aside`."""
     files = FilePolicy(order["files"])
     return FilePolicy.SET_ASIDE if files is FilePolicy.REWIND and order.get("sets_aside") else files
 

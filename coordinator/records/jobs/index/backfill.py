@@ -28,10 +28,10 @@ def backfill_index(index: JobIndex, folder: Path, suffix: str, is_over: Callable
     :return: the jobs that this scan has found, even if they could not be added to the index because the state
         directory is full or read-only.
     """
-    if index.is_complete or not folder.is_dir():
+    if index.is_complete() or not folder.is_dir():
         return set()
     with _scan_lock:
-        if index.is_complete:  # another scan has finished while we waited for the lock
+        if index.is_complete():  # another scan has finished while we waited for the lock
             return set()
         times = _change_times(folder, suffix)
         active_jobs = {job for job in times if not is_over(job)}

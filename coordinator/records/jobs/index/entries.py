@@ -111,9 +111,8 @@ class JobIndex:
                 names.update(entry.name.removesuffix(".json") for entry in first_records)
         return names
 
-    @property
     def is_complete(self) -> bool:
-        """Whether the index lists every job that may be running, so that the job records need no scan."""
+        """Return whether the index lists every job that may be running, so that no scan is needed."""
         with dropping(OSError):
             return (self._folder / ".complete").exists()
         return False

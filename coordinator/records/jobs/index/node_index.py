@@ -52,7 +52,7 @@ class NodeJobIndex(JobIndex):
         sample = runtime.random().sample(list(entries), min(_CHECKED_PER_START, len(entries)))
         for name in {job, *sample} & entries.keys():
             self.drop_if_ended(name, entries[name])
-        if not self.is_complete:
+        if not self.is_complete():
             with dropping(OSError), os.scandir(self._jobs) as folders:
                 if all(folder.name == job for folder in folders):
                     self.mark_complete()

@@ -98,6 +98,6 @@ def test_a_recovery_says_who_interrupts_and_then_interrupts_the_cleanup() -> Non
     signal.raise_signal(number)  # too late, and harmless
 
 
-def test_a_command_of_an_earlier_release_gets_sigterm() -> None:
+def test_a_command_without_the_handler_gets_sigterm() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
         assert [number for number, _ in recovery_signals(other.pid, 1)] == [signal.SIGTERM, signal.SIGKILL]

@@ -29,7 +29,7 @@ def test_a_successor_that_comes_before_the_first_save_waits_for_it(run):
     run.create("c", 1)
     assert run.ask("c") == "resume"
     assert run.holds("b")
-    run.agent_notes(eviction="saving", save=None)  # as an agent of release c2abaf65 does
+    run.agent_notes(eviction="saving", save=None)  # as release c2abaf65 has stored it
     assert run.ask("c", after=200) == "resume"
     run.agent_notes(eviction="unsaved", save=None)
     assert not run.holds("b")

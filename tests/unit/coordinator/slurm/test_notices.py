@@ -101,6 +101,12 @@ def test_the_save_of_an_earlier_attempt_releases_no_signal(site):
     assert must_hold(site.task())
 
 
+@pytest.mark.parametrize("rules", [[], [replace(RULE, users=["other"])], [replace(RULE, save=None)]])
+def test_a_job_that_no_rule_saves_gets_its_signal_at_once(site, rules):
+    site.documents.publish(FleetDocument(rules))
+    assert not must_hold(site.task())
+
+
 def test_an_unprotected_step_gets_its_signal_at_once(site):
     site.change(lambda record: record.reasons.update({"0": UnprotectedReason("mpi", "")}))
     assert not must_hold(site.task())

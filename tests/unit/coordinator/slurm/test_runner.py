@@ -25,7 +25,6 @@ from cw_snapshot.coordinator.slurm.node import tasks
 from cw_snapshot.coordinator.slurm.rules.view import by_slurms_facts
 from cw_snapshot.coordinator.slurm.runner.publishing import fleet_of, plugin_text
 from cw_snapshot.errors import UsageError
-from cw_snapshot.legacy.slurm_scripts import may_launch_later
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId, has_mpi_client
 
 PROJECT = Path(__file__).parents[4]
@@ -211,19 +210,6 @@ def test_steps_that_swap_their_numbers_get_their_own_and_a_decision_is_final():
         record.start_anew(step, "late")
     assert [start.outcome for start in record.starts.values()] == ["restoring", "anew"]
     assert [step.id for step in record.unfinished] == ["step1"]
-
-
-@pytest.mark.parametrize(
-    ("script", "may"),
-    [
-        ("srun hostname\ntrain\n@", False),
-        ("train\n@ # no srun", False),
-        ("train\n@srun test", True),
-        ("while :; do\n train\n srun test\ndone\n@", True),
-    ],
-)
-def test_whether_a_script_may_still_start_a_step(script, may):
-    assert may_launch_later(script.replace("@", "").encode(), script.index("@")) is may
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ import pytest
 
 from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
 from cw_snapshot.coordinator.records.slurm.step_reports import delete_old_reports, write_report
-from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.slurm.rules import steps
 from tests.support.slurm_records import RecordedJob
 
@@ -21,12 +20,7 @@ def site(tmp_path, monkeypatch):
         made.asked.append("agents")
         return dict.fromkeys(questions, made.survey)
 
-    def rows(*_):
-        made.asked.append("slurm")
-        return [["7", "7.batch", "n1"], ["7", "7.3", "n2"]]
-
     monkeypatch.setattr(steps, "survey_steps", survey)
-    monkeypatch.setattr(slurm_queue, "rows", rows)
     return made
 
 
@@ -57,12 +51,13 @@ def test_a_recorded_step_has_ended_only_if_all_agents_say_so(site, survey, expec
 
 
 @pytest.mark.parametrize("has_reported_once", [False, True])
-def test_slurm_is_asked_for_the_steps_of_an_older_agent(site, has_reported_once):
+def test_a_node_without_a_recent_report_may_run_any_step(site, has_reported_once):
     if has_reported_once:
         report(site, n2=[])
         site.now += 3600
     report(site, n1=["0"])
-    assert found(site) == list(steps.steps_of_job(site.store, site.job)) == ["0", "3"]
+    assert found(site) == ["0"]
+    assert steps.steps_of_job(site.store, site.job) == {"0": ["n1"], steps.UNKNOWN_STEP: ["n2"]}
 
 
 def test_an_unchanged_report_is_written_rarely_and_that_of_a_lost_node_goes(site):

@@ -138,7 +138,7 @@ def test_nodes_are_known_to_stay_only_if_the_scheduler_has_preempted_each_pod(ru
     assert save.notice.node_stays == stays
 
 
-def test_a_wrapper_of_the_last_release_gets_its_words(run, agent, monkeypatch):
+def test_a_wrapper_that_cannot_withhold_its_exit_gets_its_words(run, agent, monkeypatch):
     evict(run.pods["b"], run.now)
     assert term(run, agent, monkeypatch, has_handler=True) == ["hold", "2.04"]
     saver_of(run, agent).change_save(SAVED)
@@ -245,7 +245,7 @@ def test_a_saver_learns_of_an_earlier_deadline(run, agent, monkeypatch):
 
     monkeypatch.setattr(saver, "save_unchanged_job", save)
     saver_of(run, agent).save()
-    assert run.record.generation.eviction == "saving"
+    assert run.record.generation.eviction_stage == "saving"
 
 
 def test_a_late_saver_does_not_spoil_the_next_save(run, agent):

@@ -17,6 +17,10 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 WAITING = asdict(Standby("job", 0, 2, "n1", TargetContainer(Placeholder(1, 1), "", None)))
 
 
+def test_a_standby_that_another_version_describes_can_be_read():
+    assert asdict(Standby.from_json(WAITING | {"connects_early": True})) == WAITING
+
+
 def test_nccl_connects_early_in_all_trees(monkeypatch):
     caller = MagicMock(job="job", environment={}, alone=False)
     variables, word = [], {}

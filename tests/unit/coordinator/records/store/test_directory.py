@@ -48,7 +48,7 @@ def test_files_are_those_of_earlier_releases(settings: Settings, tmp_path: Path)
     assert modes == [0o600, 0o700, 0o700, 0o700]
 
 
-def test_holds_and_the_locks_of_earlier_releases_exclude_each_other(settings: Settings) -> None:
+def test_a_hold_is_a_lock_that_names_its_holder(settings: Settings) -> None:
     store, path = open_store(settings), settings.state_dir / "cluster-jobs/a.lock"
     with job_lock(path, "a"):
         assert f"pid {os.getpid()}" in store.holder("cluster-jobs/a.lock")
