@@ -31,7 +31,7 @@ from typing import Any
 
 import grpc
 
-from cw_snapshot._system.build import Build
+from cw_snapshot._system.build import Build, this_build
 from cw_snapshot.coordinator.host import runtime
 from tests.support import node_kinds
 from tests.support.simulation import network, threads
@@ -400,7 +400,7 @@ def replace_the_rest() -> None:
     _product("coordinator.node.phases.take:TakeParticipant")._kind = trees.TreeTake
     _product("coordinator.diagnostics.fabric.monitor:FabricMonitor").follow = _nothing
     _product("coordinator.node.agent").socket = SimpleNamespace(socketpair=kernel.LocalSocket.pair)
-    _product("coordinator.node.agent").this_build = _returning(Build("simulated", "simulated"))
+    _product("coordinator.node.agent").this_build = _returning(Build(this_build().version, "simulated"))
     own_socket = SimpleNamespace(socket=lambda fileno: scheduler.process.private[kernel.LocalSocket])
     _product("coordinator.node.worker").socket = own_socket
     _product("coordinator.node.worker").act_for = _nothing
