@@ -5,9 +5,6 @@ After extending a part, name it, and the others stay as they are.
 The parts `chart` and `pods` need `scripts/kubernetes --install` first, and `slurm`
 needs `scripts/setup-slurm`.
 Never edit these files to make a test pass.
-
-Programs that stand in for the product's insides are run from the release's own tests, since they fit only
-the code of their commit.
 """
 
 from __future__ import annotations
@@ -149,8 +146,11 @@ class Recording:
         """Run jobs under a real scheduler, and then ask the release about the records that they have left."""
         folder = self._emptied(name)
         folder.mkdir()
-        output_of(self._python, "-m", f"tests.release.schedulers.{name}_run", folder, self._source)
-        output_of(self._python, "-m", f"tests.release.schedulers.{name}_answers", folder, cwd=self._source)
+        # They import the release's own tests/support, whose site fits its scripts, its chart and its modules.
+        environment = {**os.environ, "PYTHONPATH": str(self._source)}
+        for step in ("run", "answers"):
+            program = Path(__file__).with_name("schedulers") / f"{name}_{step}.py"
+            output_of(self._python, "-P", program, folder, env=environment, cwd=self._source)
 
     def _take_snapshots(self, name: str, *options: str) -> None:
         output_of(self._python, "-m", "tests.root.golden.make", self._emptied(name), *options)
@@ -196,6 +196,9 @@ def record(parts: Sequence[str]) -> None:
             folder.mkdir(exist_ok=True)
         for part in parts:
             getattr(recording, part)()
+    project = os.fsencode(Path(__file__).parents[2])
+    written = filter(Path.is_file, (*STORED.rglob("*"), *OFFERED.iterdir()))
+    assert not [path for path in written if project in path.read_bytes()], "these name this machine"
 
 
 if __name__ == "__main__":

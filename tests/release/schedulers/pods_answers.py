@@ -17,12 +17,17 @@ from unittest import mock
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.kubernetes.driver import service
-from cw_snapshot.coordinator.kubernetes.driver.run_control import PodRunControl
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from tests.release.schedulers import files
 from tests.support.kubernetes.table_api import INDEX, TableApi
+
+try:
+    from cw_snapshot.coordinator.kubernetes.driver import service
+    from cw_snapshot.coordinator.kubernetes.driver.run_control import PodRunControl
+except ImportError:  # while 36c95ef4 is recorded
+    from cw_snapshot.coordinator.standby.driver import service
+    from cw_snapshot.coordinator.standby.driver.run_control import PodRunControl
 
 NAMESPACE = "team"
 

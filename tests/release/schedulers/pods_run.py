@@ -1,7 +1,4 @@
-"""Runs unchanged Jobs on a real Kubernetes, and keeps their records and snapshots.
-
-pods_run.py GOLDEN_FOLDER SOURCE, where SOURCE has the files of this interpreter's release.
-"""
+"""Runs unchanged Jobs on a real Kubernetes, and keeps their records and snapshots: pods_run.py FOLDER"""
 
 from __future__ import annotations
 
@@ -16,10 +13,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 from tests.release.schedulers import files
-from tests.support.kubernetes import images, protected
+from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import Kubernetes, until
 from tests.support.kubernetes.pods import APART
 from tests.support.kubernetes.protected import ChartSite, LabelledTenant, chart_site
@@ -99,18 +95,13 @@ def record(site: ChartSite, folder: Path) -> None:
     files.write(folder, "states", list(files.distinct(states)))
 
 
-def main(folder: Path, source: Path) -> None:
-    # The cluster's agents then run the release, from the release's chart. The webhook is not root.
-    (source / ".venv").symlink_to(sys.prefix)
-    for mounted in (source, Path(sys.prefix)):
-        mounted.chmod(0o755)
-        images.AGENT_MOUNTS.append(str(mounted))
-    with (
-        mock.patch.object(images, "CHECKOUT", source),
-        mock.patch.object(protected, "DEPLOY", source / "deploy/kubernetes"),
-        tempfile.TemporaryDirectory(prefix="cw-") as work,
-        chart_site(Path(work)) as site,
-    ):
+def main(folder: Path) -> None:
+    # The cluster's agents run the release, with this checkout's dependencies. The webhook is not root.
+    (files.PROJECT / ".venv").symlink_to(sys.prefix)
+    for folder_of_release in (files.PROJECT, Path(sys.prefix)):
+        folder_of_release.chmod(0o755)
+    images.AGENT_MOUNTS += [sys.prefix, str(Path(__file__).parents[3])]
+    with tempfile.TemporaryDirectory(prefix="cw-") as work, chart_site(Path(work)) as site:
         try:
             record(site, folder)
         finally:
@@ -122,4 +113,4 @@ def main(folder: Path, source: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), Path(sys.argv[2]))
+    main(Path(sys.argv[1]))

@@ -29,11 +29,16 @@ from cw_snapshot.coordinator.records.commands import digest_of_variables
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
-from cw_snapshot.coordinator.slurm.node import on_begin, on_term, restorer, service
-from cw_snapshot.coordinator.slurm.node.caller import CallingTask
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 from tests.release.schedulers import files
 from tests.support.slurm_records import RUNNING_JOB
+
+try:
+    from cw_snapshot.coordinator.slurm.node import on_begin, on_term, restorer, service
+    from cw_snapshot.coordinator.slurm.node.caller import CallingTask
+except ImportError:  # while 36c95ef4 is recorded
+    from cw_snapshot.coordinator.standby.slurm import on_begin, on_term, restorer, service
+    from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
 
 _daemons = itertools.count(1)
 """An agent repeats its answer to one slurmstepd for a moment, so each question comes from another."""
@@ -109,6 +114,7 @@ class SlurmNode:
         now = int(runtime.time())
         started = self.record["started"] if self.attempt == self.record["attempt"] else now
         job = replace(RUNNING_JOB, number=self.record["number"], uid=self.record["uid"], attempt=self.attempt)
+        job = replace(job, origin=self.record.get("origin", ""))
         return replace(job, started=started, ends=now + 120, preempted=now * self.preempted)
 
 
