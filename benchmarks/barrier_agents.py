@@ -40,7 +40,6 @@ _TAKE_RESULTS: dict[Phase, dict[str, Any]] = {
     Phase.OPEN: {
         "predicted": dict.fromkeys(PredictionJson.__annotations__.keys() - {"rates"}, 0),
         "findings": [],
-        "outside_ends": [],
         "processes": 1,
         "record": None,
         "original": {"pid": 1, "starttime": 0, "boot": ""},
@@ -54,7 +53,6 @@ _TAKE_RESULTS: dict[Phase, dict[str, Any]] = {
         "locations": None,
         "metadata": None,
         "findings": [],
-        "outside_ends": [],
         "stats": dict.fromkeys(WriteStatsJson.__annotations__, 0),
         "extra_memory_bytes": 0,
         "seconds": 0,

@@ -8,7 +8,6 @@ from enum import IntEnum
 from typing import TypedDict
 
 from cw_snapshot._text import first_lines
-from cw_snapshot.legacy.finding_texts import variant_from_words
 
 NOT_RESTORABLE = "not-restorable"
 """The code of findings that say a snapshot could not be restored. `take --stop` then leaves the job alive."""
@@ -22,6 +21,8 @@ descriptors.
 """
 TCP_OUTSIDE = "tcp-outside"
 """The code of findings about a TCP connection whose other end is not in the tree."""
+IDLE = "idle"
+"""The variant of a `tcp-outside` finding about a connection without a transfer."""
 BETWEEN_STEPS = "cut-between-steps"
 """The code of the finding that a tree was paused between two training steps, and saved without the free
 blocks of its GPU memory allocator.
@@ -35,7 +36,7 @@ nothing needs fixing.
 
 
 class FindingJson(TypedDict, total=False):
-    """A `Finding` in records and messages."""
+    """A `Finding` in records and messages. It has `variant` and `ends` only if they are set."""
 
     code: str
     severity: str
@@ -43,6 +44,7 @@ class FindingJson(TypedDict, total=False):
     evidence: str
     fix: str
     variant: str
+    ends: list[str]
 
 
 class Severity(IntEnum):
@@ -59,9 +61,8 @@ class Severity(IntEnum):
 class Finding:
     """The result of one check: what was found, the evidence for it, and what to do about it.
 
-    `what`, `evidence` and `fix` are for people. Code decides by `code` and by the fields after those, which
-    stay on the node that made the check: older releases refuse JSON with more fields.
-    Add a field only at the end: a pickle has the values by position, and other releases read it.
+    `what`, `evidence` and `fix` are for people. Code decides by `code` and by the fields after those. `pid`,
+    `target` and `inconclusive` stay in the process that made the check.
     """
 
     code: str
@@ -76,33 +77,47 @@ class Finding:
     pid: int = field(default=0, compare=False)
     """The process that it is about; 0 if the check does not say."""
     target: str = field(default="", compare=False)
-    """The descriptor or mapping that it is about, as /proc names it, such as `socket:[123]`. For
-    `tcp-outside` it is the local and the remote end, as `ADDRESS:PORT ADDRESS:PORT`.
-    """
+    """The descriptor or mapping that it is about, as /proc names it, such as `socket:[123]`."""
     inconclusive: bool = field(default=False, compare=False)
     """Whether it says only that the check could not be made."""
     variant: str = field(default="", compare=False)
     """Which problem it is, if several that need different fixes have this code. A running job's checks show
-    one finding for each code and variant. A `tcp-outside` connection without a transfer is `idle`.
+    one finding for each code and variant.
     """
+    ends: tuple[str, str] | None = field(default=None, compare=False)
+    """The local and the remote ADDRESS:PORT of a take's `tcp-outside` connection."""
 
     def to_json(self) -> FindingJson:
-        return {
+        document: FindingJson = {
             "code": self.code,
             "severity": self.severity.name.lower(),
             "what": self.what,
             "evidence": self.evidence,
             "fix": self.fix,
         }
+        if self.variant:
+            document["variant"] = self.variant
+        if self.ends:
+            document["ends"] = list(self.ends)
+        return document
 
     @classmethod
     def from_json(cls, document: FindingJson) -> Finding:
-        """Parse what :meth:`to_json` wrote on another node. Fields of newer releases are ignored."""
-        severity = Severity[document["severity"].upper()]
-        evidence = document.get("evidence", "")
+        """Parse what :meth:`to_json` has written, in any release."""
+        code = document["code"]
         fix = document.get("fix", "")
-        variant = document.get("variant") or variant_from_words(document["code"], fix)
-        return cls(document["code"], severity, document["what"], evidence, fix, variant=variant)
+        # Records up to 0.3.0 have no variant. They left the fix out only for an idle connection.
+        stored_variant = IDLE if code == TCP_OUTSIDE and not fix else ""
+        ends = document.get("ends")
+        return cls(
+            code,
+            Severity[document["severity"].upper()],
+            document["what"],
+            document.get("evidence", ""),
+            fix,
+            variant=document.get("variant", stored_variant),
+            ends=(ends[0], ends[1]) if ends else None,
+        )
 
     def at(self, place: str) -> Finding:
         """Return a copy whose evidence begins with the name of a node or container."""
@@ -113,9 +128,9 @@ class Finding:
         return f"{text}; fix: {self.fix}" if self.fix else text
 
 
-def refusal(code: str, what: str, evidence: str, fix: str, *, pid: int = 0) -> Finding:
+def refusal(code: str, what: str, evidence: str, fix: str, *, pid: int = 0, variant: str = "") -> Finding:
     """Return a finding that refuses the take or restore."""
-    return Finding(code, Severity.REFUSAL, what, evidence, fix, pid=pid)
+    return Finding(code, Severity.REFUSAL, what, evidence, fix, pid=pid, variant=variant)
 
 
 def refusals(findings: Iterable[Finding]) -> list[Finding]:
@@ -126,7 +141,7 @@ def label(finding: Finding) -> str:
     """Return "note" or "warning" for a finding that is no refusal. Warnings are for what the user should act
     on.
     """
-    idle_connection = finding.code == TCP_OUTSIDE and finding.variant == "idle"
+    idle_connection = finding.code == TCP_OUTSIDE and finding.variant == IDLE
     healthy = finding.code in _NOTES or idle_connection
     return "note" if healthy and finding.severity is Severity.WARNING else "warning"
 

@@ -72,7 +72,6 @@ from cw_snapshot.coordinator.records.operations.recording import new_operation_i
 from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.network.tcp.digests import ConnectionEnd
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
@@ -304,7 +303,7 @@ class ClusterExecutor(Executor):
         return repository_findings(self.agents.clients, url) or {}
 
     def filter_findings(
-        self, job: str, findings: dict[str, list[FindingJson]], ends: Mapping[str, Sequence[ConnectionEnd]]
+        self, job: str, findings: dict[str, list[FindingJson]]
     ) -> dict[str, list[FindingJson]]:
         record = self.job(job)
         ports = {
@@ -312,7 +311,7 @@ class ClusterExecutor(Executor):
             for kind, address, port, new_address in record.redirects
             if kind == "tcp"
         }
-        return without_inner_connections(findings, ends, record.former_addresses, ports)
+        return without_inner_connections(findings, record.former_addresses, ports)
 
     def record_size(self, job: str) -> int:
         return len(json.dumps(asdict(self.job(job)), separators=(",", ":")))

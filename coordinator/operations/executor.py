@@ -319,15 +319,10 @@ class Executor(ABC):
         return {}
 
     def filter_findings(
-        self,
-        job: str,
-        findings: dict[str, list[FindingJson]],
-        ends: Mapping[str, Sequence[digests.ConnectionEnd]],
+        self, job: str, findings: dict[str, list[FindingJson]]
     ) -> dict[str, list[FindingJson]]:
         """Return each participant's findings, without those that are wrong for the job as a whole, such as an
         "outside" connection that leads to another of its trees.
-
-        :param ends: each participant's `outside_ends`.
         """
         return findings
 

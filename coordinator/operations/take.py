@@ -55,7 +55,6 @@ from cw_snapshot.coordinator.protocol.messages.take import (
     PauseEndResult,
     PreviousTree,
     TakenTree,
-    TreeReportJson,
 )
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
@@ -125,17 +124,13 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
         executor.raise_take_failure(done, snapshot="")
         repository_refusals = executor.repository_findings()
     results = done.results(take_messages.PLAN)
-    ends = {name: result["outside_ends"] for name, result in results.items()}
-    plans = {
-        name: cast(TreeReportJson, _without(results[name], "outside_ends"))
-        for name in participant_names(executor.nodes)
-    }
+    plans = {name: results[name] for name in participant_names(executor.nodes)}
     if any("planned_copy" in plan for plan in plans.values()):
         from cw_snapshot.coordinator.operations.on_nodes.planned_copies import add_up_copies
 
         plans = add_up_copies(plans)
     all_findings = {name: plan["findings"] for name, plan in plans.items()}
-    findings = executor.filter_findings(request.job, all_findings, ends)
+    findings = executor.filter_findings(request.job, all_findings)
     for name, node in zip(plans, executor.nodes, strict=True):
         if node in repository_refusals:
             findings[name].append(repository_refusals[node].to_json())
@@ -439,11 +434,10 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     opened = done.results(take_messages.OPEN)
     stored = done.results(take_messages.PAGES)
     all_findings = {name: opened[name]["findings"] + stored[name]["findings"] for name in names}
-    ends = {name: opened[name]["outside_ends"] + stored[name]["outside_ends"] for name in names}
-    findings = executor.filter_findings(request.job, all_findings, ends)
+    findings = executor.filter_findings(request.job, all_findings)
     for name in names:
         facts = {**opened[name], **stored[name], "findings": findings[name]}
-        report.node_facts[name] = cast(TakenTree, _without(facts, "share", "unmarked_after", "outside_ends"))
+        report.node_facts[name] = cast(TakenTree, _without(facts, "share", "unmarked_after"))
         resumed = _pause_end(done, name)
         report.node_times[name] = resumed["times"]
         if report.local is None:  # a local report has these notes among its findings

@@ -7,9 +7,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from cw_snapshot.snapshot.containers import mount_checks, namespaces
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import rights, symlink_ban
@@ -38,7 +38,7 @@ def hard_refusals(pid: int) -> list[Finding]:
     """
     what = "cw-snapshot can't work with this container or sandbox from outside, even with --force"
     return [
-        as_variant(str(number), Finding("container", Severity.REFUSAL, what, f"pid {pid}: {why}", fix))
+        Finding("container", Severity.REFUSAL, what, f"pid {pid}: {why}", fix, variant=str(number))
         for number, (why, fix) in enumerate(_refusal_reasons(pid))
     ]
 
@@ -117,7 +117,7 @@ def findings(container: Container, facts: Sequence[ProcessInfo]) -> Iterator[Fin
                 f"{process.who} {segments[0]}",
                 "use POSIX shared memory (UCX_TLS=tcp,self,posix)",
             )
-            yield as_variant("in-container", finding)
+            yield replace(finding, variant="in-container")
 
 
 def _check_sysv_ipc(pid: int) -> list[Finding]:

@@ -9,9 +9,9 @@ import os
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 
 from cw_snapshot._system.libc import LIBC
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.procfs import OpenDescriptor, copy_descriptor
 
@@ -40,7 +40,7 @@ def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Itera
                 "have the program use plain TCP: start a Go program with GODEBUG=multipathtcp=0, and "
                 "other programs after `sysctl net.mptcp.enabled=0`",
             )
-            yield as_variant(obstacle, finding)
+            yield replace(finding, variant=obstacle)
 
 
 def _obstacle(pid: int, fd: int) -> str:

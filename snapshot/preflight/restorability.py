@@ -40,7 +40,6 @@ from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, LEFT_BEHIND, NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.images.metadata import describe, platform_info
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
@@ -155,7 +154,7 @@ def _check_places(places: Sequence[RequiredPath], root: Root) -> Iterator[tuple[
 
 def _warning(key: str, evidence: str) -> Finding:
     if key == _NEEDED_TEMPORARY:
-        return as_variant(NEEDS_NODE, _warning(LEFT_BEHIND, evidence))
+        return replace(_warning(LEFT_BEHIND, evidence), variant=NEEDS_NODE)
     code, _, _ = key.partition(":")
     what, fix = _WARNINGS[key]
     return Finding(code, Severity.WARNING, what, evidence, fix)

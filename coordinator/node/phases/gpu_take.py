@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
-from cw_snapshot.coordinator.protocol.messages.take import OpenResult, PauseEndResult
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreflightResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.coordinator.records.jobs.termination import killed_on_purpose
 from cw_snapshot.snapshot.gpu.backend import (
@@ -45,7 +45,7 @@ class GpuTakeParticipant(TakeParticipant):
     that have more GPU memory to copy.
     """
 
-    _preflight_result: OpenResult
+    _preflight_result: PreflightResult
     """The result of preflight. It runs before the GPUs are locked (phase PLAN), and is reported later, when
     criu starts (phase OPEN).
     """
@@ -102,7 +102,7 @@ class GpuTakeParticipant(TakeParticipant):
         self._with_gpus.hold()
         self._held_pids = ()
 
-    def _open(self) -> OpenResult:
+    def _open(self) -> PreflightResult:
         self._with_gpus.open()
         return self._preflight_result
 

@@ -35,7 +35,7 @@ from cw_snapshot.coordinator.node.phases.take_errors import (
 from cw_snapshot.coordinator.node.phases.take_predictor import TakePredictor
 from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
 from cw_snapshot.coordinator.node.phases.take_storage import TakeStorage
-from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections, outside_ends
+from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections
 from cw_snapshot.coordinator.node.phases.upload import store_space_findings, writer_memory
 from cw_snapshot.coordinator.node.same_step.files import drop_rescues
 from cw_snapshot.coordinator.node.same_step.hooks import before_take
@@ -52,14 +52,14 @@ from cw_snapshot.coordinator.protocol.messages.records import (
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.take import (
     DumpResult,
-    OpenResult,
     PagesInput,
     PagesResult,
     PauseEndResult,
     PredictionJson,
+    PreflightResult,
     ShadowInput,
     ShadowResult,
-    TreePlanResult,
+    TreeReportJson,
     UploadInput,
 )
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
@@ -264,7 +264,7 @@ class TakeParticipant(Participant):
         """
         return findings
 
-    def plan(self) -> TreePlanResult:
+    def plan(self) -> TreeReportJson:
         """Return the preflight findings and the predicted pause and size of a take (`take --plan`), without
         stopping the job.
         """
@@ -278,12 +278,12 @@ class TakeParticipant(Participant):
             )
         if self._request.collapse:
             self.report.collapsing = predictor.planned_collapse(tree_take.tree, predicted)
-        plan: TreePlanResult = {**self.report.to_json(), "outside_ends": outside_ends(self.report.findings)}
+        plan = self.report.to_json()
         if tree_take.gpu_bytes:
             plan["planned_copy"] = dict(cast("GpuTreeTake", tree_take).planned_copy())
         return plan
 
-    def _preflight(self) -> OpenResult:
+    def _preflight(self) -> PreflightResult:
         """Inspect the tree and refuse what can't be taken, before anything is stopped."""
         recover_dead_operations(self._root)
         # The storage comes first, so that its threads have settled by the time of the pause.
@@ -329,7 +329,7 @@ class TakeParticipant(Participant):
         self._store_seconds_before_pause += seconds
         return seconds
 
-    def _preflight_report(self, predicted: Prediction) -> OpenResult:
+    def _preflight_report(self, predicted: Prediction) -> PreflightResult:
         container = self._tree_take.container
         record = self._record
         # The coordinator's record of the job has the former addresses, whose number grows with the job.
@@ -338,10 +338,9 @@ class TakeParticipant(Participant):
         findings = self.report.findings
         if self._request.digests_connections:
             findings = self._connections.hold_back(findings)
-        result: OpenResult = {
+        result: PreflightResult = {
             "predicted": cast(PredictionJson, predicted.to_json()),
             "findings": [finding.to_json() for finding in findings],
-            "outside_ends": outside_ends(findings),
             "processes": self.report.processes,
             "record": cast(JobRecordJson, asdict(record)) if record else None,
             "original": {  # a restore asks whether it still lives
@@ -364,7 +363,7 @@ class TakeParticipant(Participant):
         """Return why pages are expected to be stored within the pause; empty if they are not."""
         return list(map(str, self._budget.findings(goes_on=True))) if self._budget else []
 
-    def _open(self) -> OpenResult:
+    def _open(self) -> PreflightResult:
         preflight_result = self._preflight()
         self._tree_take.open()
         return preflight_result
@@ -459,7 +458,6 @@ class TakeParticipant(Participant):
         seconds = runtime.monotonic() - started_at + self._store_seconds_before_pause
         result = cast(PagesResult, storage.result(manifest, report.extra_memory_bytes, seconds))
         result["findings"] = [finding.to_json() for finding in findings]
-        result["outside_ends"] = outside_ends(findings)
         node_bound = [finding.evidence for finding in report.findings if finding.variant == NEEDS_NODE]
         if node_bound:
             result["needs_node"] = node_bound[0]

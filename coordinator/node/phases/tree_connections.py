@@ -34,7 +34,7 @@ class TreeConnections:
     def hold_back(self, findings: Sequence[Finding]) -> list[Finding]:
         """Keep preflight's findings about connections that leave this tree, and return the others."""
         self._findings = [finding for finding in findings if finding.code == TCP_OUTSIDE]
-        self._at_preflight = [_ends_of(finding) for finding in self._findings]
+        self._at_preflight = [finding.ends for finding in self._findings if finding.ends]
         return [finding for finding in findings if finding.code != TCP_OUTSIDE]
 
     def digest(self, dumped: Iterable[SocketEndsJson]) -> str:
@@ -60,16 +60,6 @@ class TreeConnections:
             if (remote, local) in own_ends or digests.is_matched((local, remote), self.unbalanced)
         }
         return outline_of(metadata, within_job)
-
-
-def outside_ends(findings: Iterable[Finding]) -> list[digests.ConnectionEnd]:
-    """Return the field of `OutsideEnds` for a result with these findings."""
-    return [_ends_of(finding) for finding in findings if finding.code == TCP_OUTSIDE]
-
-
-def _ends_of(finding: Finding) -> digests.ConnectionEnd:
-    local, remote = finding.target.split()
-    return local, remote
 
 
 def _with_real_peers(

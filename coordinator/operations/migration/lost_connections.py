@@ -13,8 +13,7 @@ from cw_snapshot.coordinator.operations.migration.addresses import (
     all_flows,
     flows_of,
 )
-from cw_snapshot.snapshot.finding_variants import as_variant
-from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
+from cw_snapshot.snapshot.findings import IDLE, TCP_OUTSIDE, Finding, Severity
 from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpState
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 from cw_snapshot.snapshot.network.translation.route_records import Flow
@@ -103,7 +102,7 @@ def _outside_finding(kind: str, evidence: str, *, may_reset: bool) -> Finding:
         return Finding("udp-outside", Severity.WARNING, what, evidence)
     if may_reset:
         what = "an idle connection to a process outside the job is reset, as a restart would reset it"
-        return as_variant("idle", Finding(TCP_OUTSIDE, Severity.WARNING, what, evidence))
+        return Finding(TCP_OUTSIDE, Severity.WARNING, what, evidence, variant=IDLE)
     return Finding(
         TCP_OUTSIDE,
         Severity.REFUSAL,

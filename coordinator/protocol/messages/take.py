@@ -45,16 +45,9 @@ class PredictionJson(TypedDict):
     read_in_pause_bytes: NotRequired[int]
 
 
-class OutsideEnds(TypedDict):
-    """Goes with a result's findings, so that the coordinator can match the two ends of a connection."""
-
-    outside_ends: list[tuple[str, str]]
-    """The local and the remote ADDRESS:PORT of each `tcp-outside` finding, in their order."""
-
-
 class TreeReportJson(TypedDict):
     """The predictions and measurements of one tree's take: a `TreeTakeReport` as JSON, which explains the
-    fields. Operations' records store it.
+    fields. It is the result of a dry run, and operations' records store it.
     """
 
     job: str
@@ -80,10 +73,6 @@ class TreeReportJson(TypedDict):
     """A `PlannedHostCopy`, in the dry run of a tree with GPU memory."""
 
 
-class TreePlanResult(TreeReportJson, OutsideEnds):
-    """The result of a dry run."""
-
-
 class PreflightResult(TypedDict):
     """What a node has found out about its tree before the pause."""
 
@@ -97,10 +86,6 @@ class PreflightResult(TypedDict):
     """The tree's record in its node's state directory; None for a tree that cw-snapshot did not start."""
     original: ProcessIdentity
     """The tree's root process. A restore checks whether it still lives."""
-
-
-class OpenResult(PreflightResult, OutsideEnds):
-    pass
 
 
 @final
@@ -255,7 +240,7 @@ class StoredPages(PacksChecked):
     """Whether the tree's NCCL communicators were `kept` or `recreated`; missing if it has none."""
 
 
-class PagesResult(StoredPages, OutsideEnds):
+class PagesResult(StoredPages):
     findings: list[FindingJson]
     """The findings that were made after the pause, and those that waited for a `PagesInput`."""
     needs_node: NotRequired[str]
@@ -270,12 +255,12 @@ class TakenTree(PreflightResult, StoredPages):
     needs_node: NotRequired[str]
 
 
-PLAN = PhaseKey[TreePlanResult](Phase.PLAN)
+PLAN = PhaseKey[TreeReportJson](Phase.PLAN)
 """The key under which each participant's report of `take --plan` is returned and read, with that report's
 type. A real take with GPUs also has a phase PLAN, whose key is `PREPARED`.
 """
 PREPARED = PhaseKey[PreparedResult](Phase.PLAN)
-OPEN = PhaseKey[OpenResult](Phase.OPEN)
+OPEN = PhaseKey[PreflightResult](Phase.OPEN)
 SKELETON = PhaseKey[DumpResult](Phase.SKELETON)
 SHADOW = PhaseKey[ShadowResult](Phase.SHADOW)
 GO = PhaseKey[PauseEndResult](Phase.GO)

@@ -42,12 +42,8 @@ def read_history(record: JobRecord) -> CheckHistory:
 
 def write_history(record: JobRecord, history: CheckHistory) -> None:
     """Keep what the checks of a tree have found. It is not synced: a crash of the node ends the tree."""
-    document = {"version": 1, "shown": _with_variants(history.shown), "last": _with_variants(history.last)}
+    document = {"version": 1, "shown": to_json(history.shown), "last": to_json(history.last)}
     write_json(Path(record.status).with_name(_FILE), document, durable=False)
-
-
-def _with_variants(findings: Iterable[Finding]) -> list[FindingJson]:
-    return [{**finding.to_json(), "variant": finding.variant} for finding in findings]
 
 
 def add(record: JobRecord, finding: Finding) -> None:

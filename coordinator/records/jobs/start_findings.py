@@ -41,7 +41,8 @@ def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[Fi
     :raises StartRefusedError: there are findings, and `strict` is set.
     """
     short_findings = [
-        replace(finding, evidence=finding.evidence[:_LONGEST]) for finding in merge_similar(findings)
+        replace(finding, evidence=finding.evidence[:_LONGEST], variant=finding.variant[:_LONGEST])
+        for finding in merge_similar(findings)
     ]
     if short_findings and strict:
         raise StartRefusedError(job=job, evidence=list(map(str, short_findings)))

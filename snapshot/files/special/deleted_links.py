@@ -38,7 +38,6 @@ from cw_snapshot.snapshot.files.special import ghosts
 from cw_snapshot.snapshot.files.special.link_search import InodeId, LinkedFile, find, is_still_linked
 from cw_snapshot.snapshot.files.special.links_file import FIRST_COPY, LinksFile, copied_line, named_line
 from cw_snapshot.snapshot.files.special.links_file import LINKS_FILE as LINKS_FILE
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
@@ -127,7 +126,7 @@ def findings(
                 f"{who} {linked_file.where}",
                 f"give the file a name in its old folder: {_link_command(pid, linked_file)}",
             )
-            yield as_variant(linked_file.deleted, finding)
+            yield replace(finding, variant=linked_file.deleted)
         elif linked_file.has_descriptor:
             yield Finding(
                 "deleted-link",

@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from datetime import timedelta
 from itertools import count
 from pathlib import Path
@@ -21,7 +22,6 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.session import CriuFailedError
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
@@ -81,16 +81,14 @@ def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> It
         }
         if "/dev/tty" in open_terminals and _controlling_terminal(process.member.pid) in job_terminals:
             open_terminals.remove("/dev/tty")
-            yield as_variant(
-                "dev-tty",
-                Finding(  # criu/tty.c, tty_verify_ctty
-                    "terminal",
-                    Severity.REFUSAL,
-                    "criu can't dump /dev/tty when another process holds the terminal's master",
-                    f"{process.who} -> /dev/tty",
-                    "quit this program before the take (a pager or a password prompt, for example); as an "
-                    "interactive shell use bash, not dash",
-                ),
+            yield Finding(  # criu/tty.c, tty_verify_ctty
+                "terminal",
+                Severity.REFUSAL,
+                "criu can't dump /dev/tty when another process holds the terminal's master",
+                f"{process.who} -> /dev/tty",
+                "quit this program before the take (a pager or a password prompt, for example); as an "
+                "interactive shell use bash, not dash",
+                variant="dev-tty",
             )
         outside = open_terminals - job_terminals - {*_MASTERS, *replaced}
         if outside:
@@ -108,7 +106,7 @@ def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> It
                 f"{process.who} -> {min(outside)}",
                 fix,
             )
-            yield as_variant("multiplexer" if job_terminals else "", finding)
+            yield replace(finding, variant="multiplexer" if job_terminals else "")
     if len(job_terminals) > _MAX_INDEX_GAP:
         yield Finding(
             "too-many-terminals",

@@ -26,7 +26,6 @@ from cw_snapshot._system.libc import LIBC
 from cw_snapshot._text import first_names
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files import contents as carried_files
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, as_its_user, of_process
@@ -191,15 +190,13 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
                 "(auto-reload, for example)",
             )
         elif path.endswith(" (deleted)") and watch.st_dev in tmpfs_devices:
-            yield as_variant(
-                "deleted",
-                Finding(
-                    "inotify-watch",
-                    Severity.REFUSAL,
-                    "criu can't dump a watch on a deleted file of a tmpfs",
-                    f"{process.who} fd {fd} watches {path}",
-                    "close the deleted file before the take",
-                ),
+            yield Finding(
+                "inotify-watch",
+                Severity.REFUSAL,
+                "criu can't dump a watch on a deleted file of a tmpfs",
+                f"{process.who} fd {fd} watches {path}",
+                "close the deleted file before the take",
+                variant="deleted",
             )
 
 

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
@@ -65,9 +64,14 @@ def finding_for(connection: ExternalConnection) -> Finding | None:
     evidence = f"{connection.holder} -> {peer or 'its other end'}, {target}"
 
     def refuse(variant: str, why: str, fix: str) -> Finding:
-        return as_variant(
-            variant,
-            Finding(REFUSED, Severity.REFUSAL, f"{_NOT_DUMPABLE}: {why}", evidence, fix, target=target),
+        return Finding(
+            REFUSED,
+            Severity.REFUSAL,
+            f"{_NOT_DUMPABLE}: {why}",
+            evidence,
+            fix,
+            target=target,
+            variant=variant,
         )
 
     # A restore connects such a socket again (datagram_peers.py).

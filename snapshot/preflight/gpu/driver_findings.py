@@ -7,7 +7,6 @@ import platform
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity, refusal
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice
@@ -41,7 +40,7 @@ def check_health(
     unhealthy_uuids = {gpu.uuid for gpu in unhealthy}
     if not healthy or any(context.uuid in unhealthy_uuids for context in job_contexts):
         what = "the job uses an unhealthy GPU, whose memory the driver can't save"
-        yield as_variant("in-use", refusal(UNHEALTHY_CODE, what, evidence, restore))
+        yield refusal(UNHEALTHY_CODE, what, evidence, restore, variant="in-use")
     elif not job_contexts or any(_has_unlisted_context(process, job_contexts) for process in facts):
         what = "the job may open an unhealthy GPU, and the driver does not say whether it uses that GPU"
         yield refusal(

@@ -14,9 +14,9 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
 from cw_snapshot.snapshot.gpu import forks, monitors
 from cw_snapshot.snapshot.gpu.access import may_open
@@ -157,15 +157,12 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
             if forks.has_not_executed(process.member.pid):
                 fix = forks.fix_for(process)
         refusals.append(
-            as_variant(
-                fix,  # each cause has its own, without pids or sizes
-                refusal(
-                    "gpu-inherited",
-                    "a process has a GPU's device files open and does not use CUDA; "
-                    "criu can't dump these files",
-                    evidence,
-                    fix,
-                ),
+            refusal(
+                "gpu-inherited",
+                "a process has a GPU's device files open and does not use CUDA; criu can't dump these files",
+                evidence,
+                fix,
+                variant=fix,  # each cause has its own, without pids or sizes
             )
         )
     return refusals
@@ -270,7 +267,7 @@ def _check_cuda_files(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> Iterat
             f"{who} maps {_UVM} {uvm_mappings} times; GPUs in use: {contexts}",
             "allocate with cudaMalloc; optimizers named paged use managed memory",
         )
-        yield as_variant("suspected", finding)
+        yield replace(finding, variant="suspected")
 
 
 def _count_contexts(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
@@ -152,7 +151,7 @@ def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
         what = "NCCL runs as it would without us, and no take can recreate its communicators"
         evidence = f"pid {pid}: {feature.removeprefix(DECLINED)[:_LONGEST_REASON]}"
         fix = "remove that cause, and submit the job again; docs/reference/gpu.md lists the causes"
-        return as_variant(DECLINED, Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix))
+        return Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix, variant=DECLINED)
     evidence = f"pid {pid} {feature[:100]}"
     fix = (
         "run the job without symmetric memory (in Megatron, `--use-nccl-ub`) and NCCL's device API; "
@@ -170,7 +169,7 @@ def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
         switches = framework_switches.against_graphs(_command_and_files(pid))
         fix = f"a take can't count such calls, even with `--keep-communicators`: avoid them; or {switches}"
     what = "the job uses a part of NCCL that can't be recreated"
-    return as_variant(feature, Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix))
+    return Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix, variant=feature)
 
 
 def _command_and_files(pid: int) -> list[str]:
@@ -215,9 +214,13 @@ def _rdma_users(
     what = "NCCL has opened RDMA devices itself, beside our net plugin, and never closes them"
     fix = "start the job with `run --gpu`, and leave NCCL_IB_DISABLE unset: the plugin still uses RDMA"
     refusals = [
-        as_variant(
-            "beside-plugin",
-            Finding(_RDMA_CODE, Severity.REFUSAL, what, f"pid {pid} has the thread {_IB_THREAD}", fix),
+        Finding(
+            _RDMA_CODE,
+            Severity.REFUSAL,
+            what,
+            f"pid {pid} has the thread {_IB_THREAD}",
+            fix,
+            variant="beside-plugin",
         )
         for pid in with_plugin
         if any(name.startswith(_IB_THREAD) for name in _thread_names(pid))

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar, refusal
 from cw_snapshot.snapshot.gpu.sharing import SharedObjects, SharingKind, shared_objects
 from cw_snapshot.snapshot.kernel import procfs
@@ -153,12 +152,10 @@ def _finding(who: str, objects: SharedObjects) -> Finding:
             evidence,
             "allocate with cudaMalloc; optimizers named paged use managed memory",
         )
-    return as_variant(
-        f"{objects.kind.name} {objects.library}",
-        refusal(
-            SHARED_CODE,
-            "the job shares GPU memory between processes, and the driver would lose that memory in a take",
-            evidence,
-            _NCCL_FIX if objects.by_nccl else framework_switches.against_sharing(objects),
-        ),
+    return refusal(
+        SHARED_CODE,
+        "the job shares GPU memory between processes, and the driver would lose that memory in a take",
+        evidence,
+        _NCCL_FIX if objects.by_nccl else framework_switches.against_sharing(objects),
+        variant=f"{objects.kind.name} {objects.library}",
     )

@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 from cw_snapshot.snapshot.containers import mount_checks, preflight_checks
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
 from cw_snapshot.snapshot.images.metadata import platform_info
 from cw_snapshot.snapshot.kernel import freezer, procfs
@@ -83,15 +82,13 @@ def _check_namespaces(member: TreeProcess, root_namespaces: dict[str, int]) -> I
         if procfs.namespace(member.pid, kind) != root_namespaces[kind]
     ]
     if differing:
-        yield as_variant(
-            " ".join(differing),
-            refusal(
-                "other-namespace",
-                f"a process of the job lives in another {' and '.join(differing)} namespace than the "
-                "job's root process; a restore would lose that namespace",
-                _who(member.pid),
-                "wait for that process to exit, or start it without unshare, containers and sandboxes",
-            ),
+        yield refusal(
+            "other-namespace",
+            f"a process of the job lives in another {' and '.join(differing)} namespace than the "
+            "job's root process; a restore would lose that namespace",
+            _who(member.pid),
+            "wait for that process to exit, or start it without unshare, containers and sandboxes",
+            variant=" ".join(differing),
         )
     folder = os.readlink(PROC / str(member.pid) / "root")
     if folder != "/":

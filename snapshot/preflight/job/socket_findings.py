@@ -9,8 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 
-from cw_snapshot.snapshot.finding_variants import as_variant
-from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
+from cw_snapshot.snapshot.findings import IDLE, TCP_OUTSIDE, Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
@@ -27,7 +26,10 @@ _SCANS = 3
 _SCAN_INTERVAL = timedelta(milliseconds=100)
 # Both have one code, by which the coordinator drops those about connections within the job.
 _IDLE = Finding(
-    TCP_OUTSIDE, Severity.WARNING, "a connection to a process outside the job: after a restore it is reset"
+    TCP_OUTSIDE,
+    Severity.WARNING,
+    "a connection to a process outside the job: after a restore it is reset",
+    variant=IDLE,
 )
 _IN_TRANSFER = Finding(
     TCP_OUTSIDE,
@@ -90,6 +92,5 @@ def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 def outside_finding(holder: str, connection: TcpConnection) -> Finding:
     """Return the finding about a connection that leaves the tree. `holder` names its process and fd."""
-    finding = as_variant("idle", _IDLE) if connection.idle else _IN_TRANSFER
-    ends = "{}:{} {}:{}".format(*connection.local, *connection.remote)
-    return replace(finding, target=ends, evidence=f"{holder} {connection}")
+    ends = ("{}:{}".format(*connection.local), "{}:{}".format(*connection.remote))
+    return replace(_IDLE if connection.idle else _IN_TRANSFER, evidence=f"{holder} {connection}", ends=ends)

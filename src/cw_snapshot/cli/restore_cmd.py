@@ -117,7 +117,7 @@ def print_decisions(facts: RestoredTree | RestoreReportJson, indent: str = "  ")
 
 
 def _decisions(facts: RestoredTree | RestoreReportJson) -> Iterator[str]:
-    if "owner" in facts:  # older agents don't say
+    if "owner" in facts:
         uids = ", ".join(map(str, facts["uids"]))
         yield f"{'owner':<12} uid {facts['owner']}; processes run as uid {uids}"
     for finding in merge_similar(map(Finding.from_json, facts["findings"])):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity, label, merge_similar
 
 
@@ -30,3 +32,16 @@ def test_only_an_idle_connection_is_a_note_also_on_another_node() -> None:
     busy = Finding(TCP_OUTSIDE, Severity.WARNING, "a transfer is reset", fix="retry")
     for finding, expected in ((idle, "note"), (busy, "warning")):
         assert label(finding) == label(Finding.from_json(finding.to_json())) == expected
+
+
+def test_the_typed_fields_cross_to_another_node_whatever_the_texts_say() -> None:
+    ends = ("10.0.0.1:9100", "fd00::2:443")
+    sent = Finding(TCP_OUTSIDE, Severity.WARNING, "it is reset", "pid 7", "a fix", variant="idle", ends=ends)
+    received = Finding.from_json(json.loads(json.dumps(sent.to_json())))
+    assert (received.ends, label(received)) == (ends, "note")
+
+
+def test_a_stored_finding_without_the_typed_fields_keeps_its_label() -> None:
+    stored = {"code": TCP_OUTSIDE, "severity": "warning", "what": "it is reset", "evidence": "pid 7"}
+    findings = [Finding.from_json({**stored, "fix": fix}) for fix in ("", "retry")]
+    assert [(label(finding), finding.ends) for finding in findings] == [("note", None), ("warning", None)]

@@ -15,13 +15,13 @@ def remaining(ends, former=None, ports=None):
     findings = {
         tree: [
             OTHER,
-            *(Finding("tcp-outside", Severity.WARNING, "outside", " ".join(end)).to_json() for end in own),
+            *(Finding("tcp-outside", Severity.WARNING, "outside", ends=end).to_json() for end in own),
         ]
         for tree, own in ends.items()
     }
-    kept = without_inner_connections(findings, ends, former or {}, ports)
+    kept = without_inner_connections(findings, former or {}, ports)
     assert all(own[0] == OTHER for own in kept.values())
-    return {tree: [tuple(finding["evidence"].split()) for finding in own[1:]] for tree, own in kept.items()}
+    return {tree: [tuple(finding["ends"]) for finding in own[1:]] for tree, own in kept.items()}
 
 
 def test_both_ends_are_in_the_job() -> None:

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from cw_snapshot.coordinator.dataplane import outlines
-from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections, outside_ends
+from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections
 from cw_snapshot.coordinator.operations.containers import old_tree
 from cw_snapshot.coordinator.operations.on_nodes.inner_connections import without_inner_connections
 from cw_snapshot.coordinator.operations.placement import PlacementError, place
@@ -86,10 +86,7 @@ def test_ends_without_a_counterpart_are_outside_and_no_others(lost: int) -> None
 
     def kept(by_tree):
         trees = dict(enumerate(by_tree))
-        ends = {t: outside_ends(own) for t, own in trees.items()}
-        return without_inner_connections(
-            {t: [f.to_json() for f in own] for t, own in trees.items()}, ends, {}
-        )
+        return without_inner_connections({t: [f.to_json() for f in own] for t, own in trees.items()}, {})
 
     assert kept(findings) == kept(map(warnings, at_preflight))
     outside = resets.external_connections(list(map(outlines.sockets_in, outlined)))

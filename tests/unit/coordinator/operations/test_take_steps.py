@@ -19,7 +19,7 @@ def parts(monkeypatch):
     """One tree with a cache. All parts share one list of calls."""
     parts = MagicMock()
     stored = {"manifest": "m", "size": 1, "index": "", "share": 1, "unmarked_after": 7.0, "packs_exist": True}
-    stored |= {"locations": None, "metadata": None, "outside_ends": []}
+    stored |= {"locations": None, "metadata": None}
     parts.tree.run_phase.return_value = {"findings": [], "record": {}, "times": {"went": 0.1}, **stored}
     executor = parts.executor
     executor.configure_mock(nodes=["n1"], settings=Settings(), in_cluster=False, begun=2.0, tree_report=None)
@@ -27,7 +27,7 @@ def parts(monkeypatch):
     executor.check_take.return_value = {}
     executor.replication.return_value = parts.caches
     executor.open_transport.return_value = LocalTransport("n1", parts.tree)
-    executor.filter_findings = lambda _job, findings, _ends: findings
+    executor.filter_findings = lambda _job, findings: findings
     executor.commit_summary.return_value = (0, {})
     executor.origin.return_value = (0, "")
     executor.kill_unconfirmed.return_value = []

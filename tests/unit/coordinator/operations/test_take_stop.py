@@ -31,7 +31,7 @@ def tree(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 def take_and_stop(tree: Mock, finding_code: str) -> TakeReport:
     finding = Finding(finding_code, Severity.WARNING, "what", "evidence", "fix")
-    nothing_open = {"outside_ends": [], "unread_terminals": [], "unmarked_after": 0.0, "packs_exist": True}
+    nothing_open = {"unread_terminals": [], "unmarked_after": 0.0, "packs_exist": True}
     tree.run_phase.return_value = {
         "findings": [finding.to_json()],
         "record": None,
@@ -44,7 +44,7 @@ def take_and_stop(tree: Mock, finding_code: str) -> TakeReport:
     executor.record_size.return_value = 0
     executor.replication.return_value = None
     executor.open_transport.return_value = LocalTransport("n1", tree)
-    executor.filter_findings = lambda _job, findings, _ends: findings
+    executor.filter_findings = lambda _job, findings: findings
     executor.kill_unconfirmed.return_value = []
     return take.take(TakeRequest("job", stop=True), executor, Mock(), NoProgress())
 

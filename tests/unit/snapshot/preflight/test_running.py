@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import reduce
 from types import SimpleNamespace
 
@@ -9,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
 from cw_snapshot.snapshot.network import mptcp
 from cw_snapshot.snapshot.preflight.running import MOST_FINDINGS, CheckHistory, after_check, not_checked
@@ -36,7 +36,7 @@ def test_pids_and_sizes_may_change() -> None:
 
 
 def test_two_causes_with_one_code_do_not_confirm_each_other() -> None:
-    assert after([GRAPH], [as_variant("another feature", GRAPH)]).shown == ()
+    assert after([GRAPH], [replace(GRAPH, variant="another feature")]).shown == ()
 
 
 def test_both_obstacles_of_multipath_tcp_are_shown(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,7 +65,7 @@ def test_a_failed_check_withdraws_nothing_and_is_told_if_it_lasts() -> None:
 
 
 def test_a_job_cannot_make_its_findings_large() -> None:
-    found = [as_variant(str(n), refusal("x", "w" * n, "e" * 10**5, "f" * 10**5)) for n in range(1, 100)]
+    found = [refusal("x", "w" * n, "e" * 10**5, "f" * 10**5, variant=str(n)) for n in range(1, 100)]
     shown = after(found, found[::-1]).shown
     assert len(shown) == MOST_FINDINGS
     assert max(len(str(one)) for one in shown) < 4000
