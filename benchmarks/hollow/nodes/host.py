@@ -21,10 +21,12 @@ from benchmarks.hollow.nodes import containers, leases, replacements, slurm, tre
 from benchmarks.hollow.nodes.node import HollowNode, Mark, act_as, let_threads_inherit_nodes, timeline
 from benchmarks.hollow.nodes.servers import SharedServer
 from benchmarks.hollow.scenario import FOLDER, PORT, Scenario, node_address, node_name
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.agent import Agent
+from cw_snapshot.coordinator.node.leftover_helpers import AGENT_VERSION
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.records.directory import make_private_dir
 
@@ -146,6 +148,7 @@ def serve(scenario: Scenario, numbers: range, role: str, orders: Connection) -> 
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         gc.set_threshold(100_000)
     logging.basicConfig(level=logging.WARNING)
+    os.environ[AGENT_VERSION] = this_build().version  # the workers are threads of this process
     host = NodeHost(scenario, numbers, role)
     while True:
         method, *arguments = orders.recv()
