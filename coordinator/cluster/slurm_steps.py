@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TypeVar
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
+from cw_snapshot.coordinator.cluster.versions import other_versions
 from cw_snapshot.coordinator.protocol.messages import slurm as slurm_messages
 from cw_snapshot.coordinator.protocol.messages.slurm import (
     SLURM_TASKS,
@@ -18,7 +20,9 @@ from cw_snapshot.coordinator.protocol.messages.slurm import (
 from cw_snapshot.coordinator.protocol.messages.topics import Topic
 from cw_snapshot.coordinator.records.commands import digest
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.errors import CwError
+from cw_snapshot.errors.versions import versions_text
 
 _Answer = TypeVar("_Answer", bound=Mapping[str, object])
 ANSWER_TIME = timedelta(seconds=5)
@@ -34,6 +38,15 @@ class StepSurvey:
     """The nodes that have not described the step in time, or have no agent."""
     reason: UnprotectedReason | None = None
     """Why the step can't be snapshotted and resumed, if a node has found a reason."""
+    other_versions: dict[str, str] = field(default_factory=dict)
+    """Those of the `silent` nodes that are up, and refuse our version. Each has its own version."""
+
+    @property
+    def why_silent(self) -> str:
+        """Return a clause that says what is wrong with the `silent` nodes."""
+        if self.other_versions:
+            return f"{versions_text(self.other_versions)}, and not {this_build().version}"
+        return f"the agent of {compress(self.silent)} does not answer"
 
     @property
     def tasks(self) -> list[WrappedTask]:
@@ -110,6 +123,7 @@ def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]
             survey = surveys[name]
             if answer is None or isinstance(answer, CwError):
                 survey.silent.append(node)
+                survey.other_versions |= other_versions({node: answer})
             elif name in answer["steps"]:
                 step_on_node = answer["steps"][name]
                 survey.placed += [(node, task) for task in step_on_node["tasks"]]

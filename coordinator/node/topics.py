@@ -23,17 +23,6 @@ from cw_snapshot.coordinator.protocol.messages import (
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
-from cw_snapshot.errors import CwError, ExitCode
-
-
-class UnknownTopicError(CwError):
-    """The node's agent is too old to answer questions about {topic!r}.
-
-    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
-    """
-
-    code = "unknown-topic"
-    exit_code = ExitCode.REFUSED
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,8 +134,6 @@ def answer(topic: str, node: str, settings: Settings, question: JsonObject, call
     :param caller: for whom the coordinator acts, as the agent has verified it.
     :raises BadMessageError: the question has not the topic's declared type.
     """
-    if topic not in ROUTES:
-        raise UnknownTopicError(topic=topic)
     route = ROUTES[topic]
     question_type, _ = _DECLARED_TYPES[topic]
     check(question, question_type, f"The question about {topic!r}")

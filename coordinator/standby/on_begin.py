@@ -34,9 +34,11 @@ from cw_snapshot.coordinator.standby.first_start import start_command
 from cw_snapshot.coordinator.standby.gathering import StandbyGatherer
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.resume_or_start import resume_or_start, send_decision
+from cw_snapshot.coordinator.standby.unchanged.run_notes import note_other_version
 from cw_snapshot.coordinator.standby.waiting.arrival import ArrivalWatch
 from cw_snapshot.errors import CwError
 from cw_snapshot.errors.handling import Retry
+from cw_snapshot.errors.versions import VersionDiffersError
 from cw_snapshot.snapshot.network.translation import remembered
 
 
@@ -203,6 +205,8 @@ class _Attempts:
         except CwError as error:
             if error.code in ("job-runs", "cluster-job-runs"):
                 self._gatherer.note_job_runs()
+            if error.code == VersionDiffersError.code and caller.request.run:
+                note_other_version(caller, error)
             if error.retry != Retry.LATER or is_last():
                 with dropping(CwError):
                     send_decision(caller, others, {"error": error_document(error)})

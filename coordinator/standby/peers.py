@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.cluster.jobs import (
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.cluster.standbys import standbys_in
+from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
 from cw_snapshot.coordinator.protocol.messages.topics import CONTAINERS, ContainerTreesAnswer, JobQuestion
@@ -77,6 +78,9 @@ def find_remote_standbys(
     # The caller would go on to end the lease. If it is that restore's lease, the restored job would die.
     if lease and restores:
         raise JobBeingRestoredError(job=caller.job, operation=restores[0])
+
+    # Otherwise only some of the job's containers would get our decision.
+    refuse_other_versions({node: facts for node, facts in awake.items() if facts.standbys})
 
     silent = [node for node in cluster.nodes if node not in awake]
     RestartProof(caller, cluster, lease).require(awake, silence, pod_hosts, last_hosts)

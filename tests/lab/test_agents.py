@@ -174,5 +174,5 @@ def test_a_refusal_arrives_while_the_coordinator_is_writing(make_lab: MakeLab) -
             first = links.inbox.get(timeout=30).what
             links.close()
             assert isinstance(first, PhaseAnswer | StreamEnded) and first.error is not None
-            assert first.error.code == "usage"
+            assert first.error.code == "bad-identity"
             assert links.inbox.get(timeout=30).what == StreamEnded(None)

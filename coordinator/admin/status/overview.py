@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.admin.status import remote_facts
 from cw_snapshot.coordinator.admin.status.facts import StatusFacts
-from cw_snapshot.coordinator.admin.status.outages import NodeOverview, OutageReport, assess_outage, doubt_of
+from cw_snapshot.coordinator.admin.status.outages import (
+    NodeOverview,
+    OutageReport,
+    assess_outage,
+    doubt_of,
+    versions_of,
+)
 from cw_snapshot.coordinator.admin.status.recorded_facts import read_facts
 from cw_snapshot.coordinator.admin.status.risk import (
     JobOverview,
@@ -160,6 +166,7 @@ def _why_schedule_is_unknown(facts: StatusFacts, job: JobOverview) -> str:
 def _fleet_and_report(facts: StatusFacts, now: float) -> tuple[FleetView | None, FleetReport]:
     report = facts.report if facts.report.is_current(now) else FleetReport()
     fleet = combined(_slurm_fleet(facts, now), facts.pods)
+    fleet = fleet and fleet.with_other_versions(versions_of(facts.nodes.values()))
     return fleet and fleet.with_refusals(report.refused_owners), report
 
 

@@ -18,6 +18,7 @@ BETWEEN_STEPS = "between-steps"
 MPI = "mpi"
 OBSERVED = "observed"
 OVER_BUDGET = "over-budget"
+VERSION_DIFFERS = "version-differs"
 MOST_TASKS = 4096
 MOST_STEPS = 1000
 MOST_STEPS_AT_ONCE = 64
@@ -33,6 +34,10 @@ _COMMON_TEXTS = {
     OVER_BUDGET: (
         "the repository is near its budget, so snapshots of this owner's jobs are refused",
         "raise `storage_budget` in the policy file, or delete or unpin snapshots",
+    ),
+    VERSION_DIFFERS: (
+        "one of its nodes has another version of cw-snapshot",
+        "finish the upgrade, with `start-cluster` or `helm upgrade`; see docs/guides/upgrading.md",
     ),
     "too-young": ("it has no snapshot yet", "wait for its first snapshot"),
     "takes-fail": ("its snapshots fail", "run `cw-snapshot take --plan` with the job's id to see the cause"),

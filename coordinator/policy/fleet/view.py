@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import asdict, dataclass, replace
 from typing import TypedDict
 
-from cw_snapshot.coordinator.policy.fleet.reasons import OBSERVED, OVER_BUDGET, SLURM_TEXTS, ReasonTexts
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.policy.fleet.reasons import (
+    OBSERVED,
+    OVER_BUDGET,
+    SLURM_TEXTS,
+    VERSION_DIFFERS,
+    ReasonTexts,
+)
 from cw_snapshot.coordinator.protocol.lifecycle.protection import ProtectionFacts, protection_of
+from cw_snapshot.errors.versions import versions_text
 
 _MOST_GROUPS_OF_REASON = 3
+_EFFECTS_OF_OTHER_VERSION = ("", "no-agent", "no-runner", "overdue", "takes-fail", "too-young")
+"""The reasons that a job may get only because a node refuses us; "" until somebody has noticed that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +126,23 @@ class FleetView:
                 for job in self.jobs
             ]
         )
+
+    def with_other_versions(self, versions: Mapping[str, str]) -> FleetView:
+        """Return the view with the true reason for the jobs on nodes whose agents refuse our version.
+
+        :param versions: those nodes, each with its version.
+        """
+        reason, fix = SLURM_TEXTS[VERSION_DIFFERS]  # the same under both schedulers
+        jobs = []
+        for job in self.jobs:
+            may_be_affected = versions and job.nodes and job.code in _EFFECTS_OF_OTHER_VERSION
+            nodes = versions.keys() & node_lists.parse(job.nodes) if may_be_affected else ()
+            if nodes:
+                evidence = versions_text({node: versions[node] for node in nodes})
+                job = replace(job, code=VERSION_DIFFERS, reason=reason, evidence=evidence, fix=fix)
+                job = replace(job, saved_at_notice=False)
+            jobs.append(job)
+        return FleetView(jobs)
 
     @property
     def fresh(self) -> list[FleetJob]:

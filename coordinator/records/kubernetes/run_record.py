@@ -126,7 +126,10 @@ class RunGeneration:
     waiting_since: float = 0
     """When the latest unbroken series of censuses began, which is since when some pod has been waiting."""
     incomplete_at: float = 0
-    """When the run last waited for Kubernetes. That time does not count towards `resume_wait`."""
+    """When the run last waited for Kubernetes or for an upgrade. That does not count towards `resume_wait`.
+    """
+    upgrade_since: float = 0
+    """Since when nodes of another version have held up its restore; 0 once it is resumed."""
     restoring_at: float = 0
     """The last heartbeat of the agent that is restoring the run; 0 if none is."""
     failures: int = 0

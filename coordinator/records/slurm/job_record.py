@@ -162,6 +162,8 @@ class StepStartDecision:
     why: str = ""
     has_old_time: bool = False
     """Whether the saved step has another date or time in its command than the script has given now."""
+    upgrade_seconds: float = 0
+    """For how long nodes of another version have held up its restore. That is added to `resume_wait`."""
 
 
 @dataclass(slots=True)

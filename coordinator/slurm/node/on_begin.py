@@ -146,6 +146,8 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
         return f"enter {saved.container}"
     record = _check_container(caller, record)
 
+    if step in record.starts:
+        seconds_left += round(record.starts[step].upgrade_seconds)
     has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
     if not has_restorer:
         record = _check_wait(caller, record, seconds_left)

@@ -127,7 +127,8 @@ def _has_lost_node(caller: CallingTask, record: SlurmJobRecord) -> bool:
     assert caller.settings.cluster is not None
     name = str(caller.step)
     question = {name: (record.uid, node_lists.parse(record.nodes))}
-    return bool(survey_steps(Cluster.load(caller.settings.cluster), question)[name].silent)
+    survey = survey_steps(Cluster.load(caller.settings.cluster), question)[name]
+    return any(node not in survey.other_versions for node in survey.silent)
 
 
 def _requeue_to_start_anew(caller: CallingTask) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from collections import ChainMap
 from datetime import datetime
 from functools import partial
 
@@ -70,10 +71,12 @@ def view_of_user(settings: Settings, uid: int) -> tuple[FleetView, bool]:
                 questions[f"{job.number}.{step.step}"] = (uid, sorted(set(ours.nodes)))
     surveys = survey_steps(Cluster.load(settings.cluster), questions) if questions else {}
     silent = {node for survey in surveys.values() for node in survey.silent}
+    versions = dict(ChainMap(*(survey.other_versions for survey in surveys.values())))
 
     terms = NoticeTermsReader().read([job for job in queue if job.number in records])
     fleet = documents.fleet() or FleetDocument()
     drivers = stopped_drivers(store, runtime.time())
     facts = SlurmFacts(queue, fleet, records, terms, read_node_faults(store), drivers)
     has_runner = bool(current_leader(store))
-    return view_of(facts, statuses, runtime.time(), silent, has_runner=has_runner), has_runner
+    view = view_of(facts, statuses, runtime.time(), silent, has_runner=has_runner)
+    return view.with_other_versions(versions), has_runner

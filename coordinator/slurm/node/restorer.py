@@ -42,7 +42,12 @@ from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
-from cw_snapshot.coordinator.protocol.lifecycle.start import RestartFacts, StartAnew, why_start_anew
+from cw_snapshot.coordinator.protocol.lifecycle.start import (
+    LONGEST_UPGRADE,
+    RestartFacts,
+    StartAnew,
+    why_start_anew,
+)
 from cw_snapshot.coordinator.protocol.messages.slurm import WrappedTask
 from cw_snapshot.coordinator.records import requester
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -56,11 +61,11 @@ from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError
 from cw_snapshot.coordinator.recovery.resume.job import Interruption, ResumeOrder, resume_job
 from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
-from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.coordinator.slurm.node.containers import STARTING
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
+from cw_snapshot.errors.versions import VersionDiffersError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.repository import Repository
@@ -68,6 +73,8 @@ from cw_snapshot.storage.catalog.repository import Repository
 _log = logging.getLogger("cw_snapshot.coordinator.slurm.node.restorer")
 _BETWEEN_TRIES = 1.0
 _LONGEST_REASON = 600
+_UPGRADE_NOTED_EVERY = 5.0
+"""How often the time for which an upgrade has held up the restore is written into the job's record."""
 
 
 _CAUSES = {
@@ -99,14 +106,26 @@ class StepRestorer:
         """Whether trees may run already: after a restorer has died, or a restore has lost a node in its last
         phase.
         """
+        self._has_met_other_version = False
+        """Whether the current try has failed at a node of another version."""
 
     def run(self, seconds: float) -> None:
-        """Try until the step is resumed, can't be, or so many seconds are over."""
-        began = runtime.monotonic()
+        """Try until the step is resumed, can't be, or so many seconds are over.
+
+        The time in which nodes of another version refuse us does not count, up to `LONGEST_UPGRADE`.
+        """
         interruption = self._interruption()
         facts = RestartFacts(resume_wait=seconds)
+        upgrade_seconds = self._record.starts[self._step].upgrade_seconds
+        tried_at = runtime.monotonic()
         while failed := self._try(facts, interruption):
-            facts = replace(failed, waited=runtime.monotonic() - began)
+            elapsed = runtime.monotonic() - tried_at
+            tried_at += elapsed
+            if self._has_met_other_version and upgrade_seconds < LONGEST_UPGRADE:
+                upgrade_seconds += elapsed
+                self._note_upgrade(upgrade_seconds)
+                elapsed = 0
+            facts = replace(failed, waited=facts.waited + elapsed)
             anew = why_start_anew(facts) or self._why_switched_off()
             if anew:
                 self._give_up(anew, interruption)
@@ -114,6 +133,19 @@ class StepRestorer:
             runtime.sleep(_BETWEEN_TRIES)
         _log.info("%s: resumed", self._saved.id)
         self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
+
+    def _note_upgrade(self, seconds: float) -> None:
+        """Record that time for the agents and for the next restorer, since an upgrade may end this one."""
+        if seconds - self._record.starts[self._step].upgrade_seconds < _UPGRADE_NOTED_EVERY:
+            return
+
+        def edit(stored: SlurmJobRecord) -> None:
+            if stored.attempt == self._record.attempt:
+                stored.starts[self._step].upgrade_seconds = seconds
+
+        with dropping(CwError):
+            self._documents.change(self._record, edit)
+            self._record.starts[self._step].upgrade_seconds = seconds
 
     def _why_switched_off(self) -> StartAnew | None:
         # Giving up while trees may run would fail the job.
@@ -162,13 +194,14 @@ class StepRestorer:
         name = f"{self._record.number}.{self._step}"
         nodes = node_lists.parse(self._record.nodes)
         survey = survey_steps(self._cluster, {name: (self._record.uid, nodes)})[name]
+        self._has_met_other_version = bool(survey.other_versions)
         if any(self._has_yet_to_enter(task) for task in survey.tasks):
             return replace(facts, obstacle="some of its tasks have not started their container")
         if survey.reason or any(task["state"] != "waiting" for task in survey.tasks):
             return ruled_out(OutcomeCause.RESTORE_FAILED, "some of its tasks have not waited for a restore")
         if not survey.is_complete:
             if survey.silent:
-                return replace(facts, obstacle=f"the agent of {compress(survey.silent)} does not answer")
+                return replace(facts, obstacle=survey.why_silent)
             why = "some of its tasks are missing"
             return (
                 replace(facts, obstacle=why) if survey.tasks else ruled_out(OutcomeCause.RESTORE_FAILED, why)
@@ -192,6 +225,7 @@ class StepRestorer:
         return number < self._saved.container and task["state"] in ("waiting", "started", STARTING)
 
     def _after_failure(self, facts: RestartFacts, error: CwError) -> RestartFacts:
+        self._has_met_other_version = error.code == VersionDiffersError.code
         # A folder that is not mounted yet has no repository, and an administrator may still supply a key.
         if not self._has_begun:
             return replace(facts, obstacle=f"its restore can't begin: {error.message.rstrip('.')}")

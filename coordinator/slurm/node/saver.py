@@ -43,7 +43,6 @@ from cw_snapshot.coordinator.records.slurm.saves import (
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, SaveResult, save_unchanged_job
 from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
-from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.slurm.rules.connected_steps import connected_steps, stop_protecting
 from cw_snapshot.coordinator.slurm.rules.requeueing import JobRequeuer
@@ -125,7 +124,7 @@ class StepSaver:
 
         # A silent node's task may have a handler. If its agent came back, the take would kill it unsignalled.
         if survey.silent:
-            why = f"the agent of {compress(survey.silent)} does not answer"
+            why = survey.why_silent
             edit = partial(SaveState.given_up, cause=OutcomeCause.TAKE_FAILED, evidence=why)
             change_save(self._documents, self._record, self._step.step, edit)
             return

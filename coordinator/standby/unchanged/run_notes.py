@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.host.signals import causing_signal
 from cw_snapshot.coordinator.node.jobs.set_aside import put_back_in_container
 from cw_snapshot.coordinator.node.local_socket import UnknownPeerError
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
-from cw_snapshot.coordinator.protocol.lifecycle.start import StartAnew
+from cw_snapshot.coordinator.protocol.lifecycle.start import LONGEST_UPGRADE, StartAnew
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     HEARTBEAT_SECONDS,
@@ -35,9 +35,11 @@ from cw_snapshot.coordinator.recovery.resume.job import Interruption
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
+from cw_snapshot.errors.versions import VersionDiffersError
 
 _TEMPORARY_FAILURES = (ExitCode.UNREACHABLE, ExitCode.NOT_FOUND)
 """NOT_FOUND is among them because a folder that is not mounted yet has no repository."""
+_UPGRADE_NOTED_EVERY = 5.0
 _FAILED_REPEATING_WORK = StartAnew(
     OutcomeCause.FAILED_REPEATING_WORK,
     "it has failed while it repeated the work since its snapshot, and has checkpoints of its own",
@@ -84,6 +86,21 @@ def start_anew(caller: StandbyClient, objection: StartAnew) -> NoReturn:
         caller.log(line)
     change_generation(caller, lambda stored: replace(stored, objection=objection))
     raise RunNotResumedError(job=caller.job, why=objection.why)
+
+
+def note_other_version(caller: StandbyClient, refusal: CwError) -> None:
+    """Keep the run waiting while a node of another version holds up its restore."""
+    with dropping(CwError):
+        change_generation(caller, partial(after_other_version, why=refusal.message, now=runtime.time()))
+
+
+def after_other_version(generation: RunGeneration, *, why: str, now: float) -> RunGeneration:
+    """Return the generation with its `resume_wait` restarted, for up to `LONGEST_UPGRADE`."""
+    since = generation.upgrade_since or now
+    is_noted = generation.upgrade_since and now - generation.incomplete_at < _UPGRADE_NOTED_EVERY
+    if is_noted or now - since > LONGEST_UPGRADE:
+        return generation
+    return replace(generation, upgrade_since=since, incomplete_at=now, obstacle=why[:LONGEST_TEXT])
 
 
 def note_migration(caller: StandbyClient) -> None:
@@ -149,7 +166,14 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
         change_generation(
             caller,
             lambda stored: replace(
-                stored, since=now, restoring_at=0, failures=0, obstacle="", has_snapshot=True, last_end=None
+                stored,
+                since=now,
+                restoring_at=0,
+                upgrade_since=0,
+                failures=0,
+                obstacle="",
+                has_snapshot=True,
+                last_end=None,
             ),
         )
 
@@ -162,7 +186,7 @@ def after_failure(generation: RunGeneration, *, error: CwError, began: float, no
     """
     was_turned_away = error.retry == Retry.LATER and now - began < HEARTBEAT_SECONDS
     is_temporary = was_turned_away or error.exit_code in _TEMPORARY_FAILURES
-    if is_temporary or causing_signal(error):
+    if is_temporary or error.code == VersionDiffersError.code or causing_signal(error):
         return replace(generation, restoring_at=0)
     return replace(generation, restoring_at=0, failures=generation.failures + 1, incomplete_at=now)
 

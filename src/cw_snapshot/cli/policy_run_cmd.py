@@ -251,9 +251,11 @@ def _with_fleet_metrics(
 
     def collect() -> list[Metric]:
         node_families = nodes.families() if nodes else []
-        silent = nodes.silent if nodes else set()
+        view = fleet_view(nodes.silent if nodes else set())
+        if view and nodes:
+            view = view.with_other_versions(nodes.other_versions)
         counted = outcomes.families() if outcomes else []
-        return [*node_families, *fleet_families(fleet_view(silent)), *counted, *budgets.families()]
+        return [*node_families, *fleet_families(view), *counted, *budgets.families()]
 
     return collect
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from random import Random
 
 import pytest
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 from cw_snapshot.coordinator.kubernetes.driver.run_control import AskingPod
 from cw_snapshot.coordinator.kubernetes.driver.service import parse_question
 from cw_snapshot.coordinator.kubernetes.runner.expiry import abandon_overtaken
+from cw_snapshot.coordinator.standby.unchanged.run_notes import after_other_version
 from cw_snapshot.errors import CwError
 from tests.support.kubernetes.table_api import DEFAULT_POLICY, TEMPLATE, evict
 from tests.support.kubernetes.two_pod_run import run
@@ -69,6 +71,18 @@ def test_only_the_wait_for_our_own_parts_is_limited(run, delay):
     assert run.asking["a"].job == run.asking["c"].job != old
     assert list(run.record.abandoned) == [old]
     assert [event["reason"] for event in run.api.events] == ["StartedAnew"]
+
+
+def test_an_hour_of_refusals_by_other_versions_is_excused(run):
+    run.begin(has_snapshot=True)
+    run.replace_b()
+    began = run.now
+    while run.ask("a", after=50) == "resume":
+        refused = partial(after_other_version, why="n2 runs 0.3.0", now=run.now)
+        run.documents.change_generation("team", run.record.run.name, run.record.job, refused)
+        assert run.now - began < 5000
+    assert run.now - began == pytest.approx(3600 + run.record.resume_wait, abs=150)
+    assert "n2 runs 0.3.0" in run.record.generation.why_anew
 
 
 @pytest.mark.parametrize(("evicted", "answer"), [(False, "run"), (True, "resume")])

@@ -105,8 +105,3 @@ def test_users_may_ask_only_about_their_jobs_and_the_repository():
         "same-step",
         "sockets",
     }
-
-
-def test_an_unknown_topic_is_refused():
-    with pytest.raises(routing.UnknownTopicError):
-        routing.answer("weather", "n1", None, {}, {})

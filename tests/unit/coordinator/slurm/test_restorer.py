@@ -25,7 +25,10 @@ from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, err
 from cw_snapshot.coordinator.records.recovery_history import read_recoveries
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepStartDecision
 from cw_snapshot.coordinator.recovery.resume import cached
+from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
+from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
 from cw_snapshot.coordinator.slurm.node import restorer
+from cw_snapshot.errors.versions import VersionDiffersError
 from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
@@ -54,8 +57,8 @@ class RequeuedStep(RecordedJob):
         self.errors = []
         self.tried = []
         task = {"state": "waiting", "size": 2, "pid": 1, "starttime": 1, "tether": 3}
-        survey = StepSurvey([(f"n{rank}", task | {"rank": rank}) for rank in range(2)])
-        monkeypatch.setattr(restorer, "survey_steps", lambda _, steps: dict.fromkeys(steps, survey))
+        self.survey = StepSurvey([(f"n{rank}", task | {"rank": rank}) for rank in range(2)])
+        monkeypatch.setattr(restorer, "survey_steps", lambda _, steps: dict.fromkeys(steps, self.survey))
         monkeypatch.setattr(restorer, "Cluster", MagicMock())
         monkeypatch.setattr(restorer, "ClusterExecutor", Mock())
         monkeypatch.setattr(restorer, "restore", self._restore)
@@ -166,3 +169,40 @@ def test_the_caches_stand_in_for_a_repository_that_is_away(step, monkeypatch):
     monkeypatch.setattr(restorer, "open_repository", Mock(side_effect=RepositoryNotFoundError(store="repo")))
     step.settings = replace(step.settings, cache_size=1 << 30)
     assert step.resume(SAVED).outcome == "resumed"
+
+
+@pytest.mark.parametrize(
+    ("versions", "seconds", "outcome"),
+    [({"n1": "0.3.0"}, 3600, "resumed"), ({"n1": "0.3.0"}, 3700, "anew"), ({}, 100, "anew")],
+)
+def test_an_hour_of_refusals_by_other_versions_is_excused(step, monkeypatch, versions, seconds, outcome):
+    whole = step.survey
+    partial = StepSurvey(whole.placed[:1], ["n1"], other_versions=versions)
+    upgraded_at = step.now + seconds
+
+    def survey(_, steps):
+        return dict.fromkeys(steps, partial if step.now < upgraded_at else whole)
+
+    monkeypatch.setattr(restorer, "survey_steps", survey)
+    monkeypatch.setattr(restorer, "_BETWEEN_TRIES", 20)
+    start = step.resume(SAVED, ended_at=TAKEN - 5)
+    assert start.outcome == outcome
+    if outcome == "resumed":
+        assert 3500 < start.upgrade_seconds <= 3600
+    else:
+        assert ("the agent of n1 runs 0.3.0" in start.why) == bool(versions)
+
+
+def test_a_cached_save_on_a_node_of_another_version_is_waited_for(step, monkeypatch):
+    refusals = [VersionDiffersError(versions={"n7": "0.3.0"}, ours="0.4.0")] * 100
+
+    def refuse(*_):
+        if len(refusals) == 1:
+            step.save = step.take(step.now)  # the node has uploaded it
+        raise refusals.pop()
+
+    monkeypatch.setattr(cached, "refuse_caches_of_other_versions", refuse)
+    monkeypatch.setattr(AllSnapshots, "_from_caches", lambda _, job, __: ResumeResult(job))
+    assert step.resume(replace(SAVED, is_cached=True), ended_at=TAKEN + 50).outcome == "resumed"
+    assert step.tried == [step.save]
+    assert step.outcomes() == [("resumed", "preemption")]
