@@ -44,8 +44,6 @@ RELEASES = (
 NEWEST = RELEASES[-1]
 OFFERED = Path(__file__).parent / "offered"
 """The commands, codes, settings, API, metrics, chart values and JSON shapes of the newest release."""
-PROTOCOL_4 = "bca6b82"
-"""The last commit whose agents speak protocol 4."""
 
 
 def releases_with(part: str) -> tuple[Release, ...]:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot._system.build import commit_of, this_build
+from cw_snapshot._system.build import commit_of
+from tests.release import NEWEST
 from tests.release.installation import TODAY, Command, Installation, output_of
 from tests.support.engine import Engine
 from tests.support.release.upgrade import restart_agent
@@ -82,22 +83,21 @@ def test_a_wheel_in_another_projects_folder_tells_its_own_commit(upstream: Path)
 
 @pytest.mark.root
 @pytest.mark.lab
-def test_doctor_names_a_node_that_still_runs_c2abaf65(engine: Engine, lasting: Path, fifth: Path) -> None:
-    installation = Installation(lasting, fifth)
-    released, today = Command(installation.python, engine), Command(TODAY, engine)
+def test_doctor_names_a_node_that_still_runs_the_release(
+    engine: Engine, lasting: Path, previous: Path
+) -> None:
+    installation = Installation(lasting, previous)
 
-    def versions(cw: Command) -> tuple[str, str]:
-        findings = cw("doctor", exits=None)["findings"]
+    def versions() -> tuple[str, str]:
+        findings = Command(TODAY, engine)("doctor", exits=None)["findings"]
         (finding,) = (finding for finding in findings if finding["code"] == "versions")
         return finding["severity"], finding["evidence"]
 
-    version = this_build().version
-    with released.lab() as lab:
+    with Command(installation.python, engine).lab() as lab:
         restart_agent(lab, "n1")
-        assert versions(today) == ("warning", "n2: 0.2.0")
-        assert versions(released) == ("warning", f"n1: {version}")
         installation.upgrade()  # n2 has the new files, and still the old agent
-        stale = f"n2: {version} is installed, but the agent still runs a release before 0.3.0"
-        assert versions(today) == ("warning", stale)
+        severity, evidence = versions()
+        assert severity == "refusal"
+        assert evidence.startswith(f"n2: {NEWEST.version} ") and "n1" not in evidence
         restart_agent(lab, "n2")
-        assert versions(today) == ("ok", "")
+        assert versions() == ("ok", "")
