@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.quiesce import RankStatus
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
+from cw_snapshot.coordinator.protocol.recreating import arguments_with_ids
 from cw_snapshot.snapshot.gpu import arenas, job_memory
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
@@ -81,7 +82,7 @@ def _reach_quiesce_point(ranks: NcclRanks) -> None:
         order = search({"": {"statuses": statuses}}, time.monotonic())[""]
         # `arm` means that the point is reached. The other two orders bring the ranks nearer to it.
         if order["step"] == "arm":
-            ranks.send(f"arm {_NCCL_LIMIT.seconds * 1000}", order["values"])
+            ranks.send(f"arm {_NCCL_LIMIT.seconds * 1000}", arguments_with_ids(order))
             return
         if order["step"] == "target" or order["step"] == "prepare":
             ranks.send(order["step"], order["values"])
