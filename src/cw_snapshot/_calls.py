@@ -14,8 +14,7 @@ from dataclasses import fields
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar, Unpack, cast
 
-from cw_snapshot._child import CALLER_VERSION
-from cw_snapshot._system.build import this_build
+from cw_snapshot._system.build import CALLER_VERSION, this_build
 from cw_snapshot._system.launcher import NULL, HelperMode, HelperProcess, python_module
 from cw_snapshot._system.severity_label import level_of_line
 from cw_snapshot._types import Job, Options, Snapshot

@@ -9,11 +9,8 @@ import os
 import pickle
 import signal
 
-from cw_snapshot._system.build import this_build
+from cw_snapshot._system.build import CALLER_VERSION, this_build
 from cw_snapshot.errors.versions import UNSTATED_VERSION, VersionDiffersError
-
-CALLER_VERSION = "CWSNAP_CALLER_VERSION"
-"""The variable with the version that the calling program has imported."""
 
 
 def _refusal(imported: str, installed: str) -> VersionDiffersError:

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 UNKNOWN_COMMIT = "unknown"
+CALLER_VERSION = "CWSNAP_CALLER_VERSION"
+"""The variable in which the Python API tells its child process which version the caller has imported."""
 _ARCHIVED_COMMIT = ".git-archive-commit"
 """The file at the project's top into which `git archive` writes the commit (see .gitattributes)."""
 _COMMIT = re.compile(r"[0-9a-f]{40,64}")
