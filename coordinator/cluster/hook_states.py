@@ -52,7 +52,7 @@ class Readiness:
     verdict: str
     """`ready` if it would lose no step, whichever node dies; otherwise why not."""
     skippable_steps: int | None = None
-    """How many steps it would skip and not compute. None unless it is ready and its hooks tell that."""
+    """How many steps it would skip and not compute. None unless it is ready."""
     steps_since_take: int | None = None
     """None also before the first take."""
     mirror: MirrorState | None = None
@@ -102,11 +102,8 @@ def readiness(job: ClusterJob, cluster: Cluster) -> Readiness:
 def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) -> Readiness:
     try:
         states = _unobstructed_states(job, cluster)
-        # Hooks of older releases have neither fingerprints nor the length of their journals to give.
-        hooks_give_details = all("journal_from" in state for state in states)
-        if hooks_give_details:
-            _check_each_tree(job, states)
-            _check_state_survives(job, cluster, states, mirror)
+        _check_each_tree(job, states)
+        _check_state_survives(job, cluster, states, mirror)
     except _NotReadyError as error:
         # A node that does not answer, for example, fails the hook's question and the mirror's alike.
         is_mirrors_too = mirror is not None and mirror.problem == error.problem
@@ -114,8 +111,6 @@ def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) ->
     for finding in job.start_findings:
         if finding.get("code") == _REFUSED:
             return Readiness(f"in doubt: {finding['what']}: {finding['evidence']}")
-    if not hooks_give_details:
-        return Readiness(READY)
 
     # A replay can skip only the steps after all of these: the last take (`taken_at`, 0 if there was none),
     # the last step that a hook can't skip (`last_stop`), the steps before the journal begins, and the job's

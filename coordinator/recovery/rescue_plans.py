@@ -21,7 +21,7 @@ class RefusedBeforeError(RollbackNeededError):
 
 
 def stored_rescues(answer: RescueAnswer) -> list[messages.StoredRescue]:
-    return [*answer["kept"], *answer.get("excerpts", ())]
+    return [*answer["kept"], *answer["excerpts"]]
 
 
 def plan_from_survivors(
@@ -32,7 +32,7 @@ def plan_from_survivors(
     if not reports:
         return RollbackNeededError("no rank survived whose state could be saved")
     try:
-        versions = {VersionStamp(*stamp) for answer in rescue_answers for stamp in answer.get("versions", ())}
+        versions = {VersionStamp(*stamp) for answer in rescue_answers for stamp in answer["versions"]}
         plan = make_plan(reports, versions)
         newest = max(int(report["step"]) for report in reports)
     except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything

@@ -231,7 +231,7 @@ class SameStepRecovery:
         ranks = {}
         for node, answer in rescue_answers.items():
             surviving_ranks = [report["own"]["rank"] for report in answer["reports"]]
-            mirrored_ranks = [rank for rank, _, _ in answer.get("versions", ())]
+            mirrored_ranks = [rank for rank, _, _ in answer["versions"]]
             ranks[node] = surviving_ranks + mirrored_ranks
         plans = self._plans_for({node: node_ranks for node, node_ranks in ranks.items() if node_ranks})
         questions = {
@@ -244,7 +244,7 @@ class SameStepRecovery:
                 failure = f"{node}: {message_without_node(saved)}"
             else:
                 self._holders.note_offered(node, saved["files"])
-                for rank in saved.get("damaged", ()):
+                for rank in saved["damaged"]:
                     failure = f"the mirror's copy of rank {rank} on {node} fails its checksum"
                     warn_once(f"{failure}; test that node's memory")
         return failure

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from cw_snapshot.same_step.answers import ReplayProgressLine
 
 _UNDER_WAY = ("skipping", "proving")
+_UNSUPPORTED_HOOK = "its hook is of release 0.2.0 (56b7c01c) or older: start the job anew to give it today's"
 
 
 def _view(settings: Settings, job: str, tree: int, uid: int | None = None) -> JobView:
@@ -43,13 +44,12 @@ def _ranks(view: JobView) -> tuple[list[HookedRank], str]:
     """Return a tree's ranks, and what stands in the way of a same-step recovery, or ""."""
     with suppress(trees.TreeGoneError):
         if view.state is JobState.RUNNING:
-            return find_ranks(member.pid for member in trees.find(view.record.root_pid).living)
+            ranks, obstacle = find_ranks(member.pid for member in trees.find(view.record.root_pid).living)
+            # Such a hook would import today's rescue and replay, which don't fit its other modules.
+            if any(rank.mirrors is None for rank in ranks):
+                return [], _UNSUPPORTED_HOOK
+            return ranks, obstacle
     return [], "it does not run"
-
-
-def _has_current_hook(rank: HookedRank) -> bool:
-    """Only the hooks of older releases report no `mirrors`."""
-    return rank.mirrors is not None
 
 
 def _refusal(lines: list[ReplayProgressLine], view: JobView | None) -> str:
@@ -94,13 +94,12 @@ def status(_node: str, settings: Settings, question: messages.HookQuestion) -> m
         "phases": [line["phase"] for line in lines],
         "first_skipped": max((line["first_skipped"] for line in lines), default=0),
         "refusal": _refusal(lines, view),
+        "why_last_stop": max(ranks, key=lambda rank: rank.last_stop).why_last_stop if ranks else "",
+        "doubt": max((rank.doubt for rank in ranks), default=""),
+        "journal_from": max((rank.journal_from for rank in ranks), default=0),
     }
-    if ranks and all(_has_current_hook(rank) for rank in ranks):
-        answer["why_last_stop"] = max(ranks, key=lambda rank: rank.last_stop).why_last_stop
-        answer["doubt"] = max(rank.doubt for rank in ranks)
-        answer["journal_from"] = max(rank.journal_from for rank in ranks)
-        if "fingerprints" in question and not obstacle:
-            _add_fingerprints(answer, ranks, question["fingerprints"])
+    if "fingerprints" in question and not obstacle:
+        _add_fingerprints(answer, ranks, question["fingerprints"])
     _add_tolerance(answer, ranks, lines)
     return answer
 
@@ -109,8 +108,7 @@ def _add_tolerance(
     answer: messages.HookAnswer, ranks: list[HookedRank], lines: list[ReplayProgressLine]
 ) -> None:
     """Add whether a replay may differ slightly from the first run, if the hooks or progress lines say."""
-    # An older agent that loads this file after an upgrade has its own `HookedRank`, without this field.
-    tolerances = [getattr(rank, "tolerant", None) for rank in ranks]
+    tolerances = [rank.tolerant for rank in ranks]
     if any(line.get("tolerant") for line in lines):  # progress lines can be read even after the job's end
         answer["tolerant"] = True
     elif tolerances and None not in tolerances:
@@ -141,14 +139,14 @@ def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) ->
     The answer also lists the node's versions, and earlier rescues, which may still be of use.
     """
     job = question["job"]
-    answer = messages.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
+    answer = messages.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[], versions=[])
     _reopen_earlier_rescues(settings, job, answer)
     folder = RescueFolder(settings.state_dir, job, question["number"])
     for tree in question["trees"]:
         ranks, obstacle = _ranks(_view(settings, job, tree))
         if not ranks:
             answer["problems"].append(obstacle)
-        save_journals(ranks, folder, answer, digests=question.get("digests", False))
+        save_journals(ranks, folder, answer, digests=question["digests"])
     slots = take_away(settings.state_dir, job, question["number"])
     answer["versions"] = [slot.stamp for slot in slots]
     return answer
@@ -213,9 +211,9 @@ def offer(_node: str, settings: Settings, question: messages.OfferQuestion) -> m
 def fetch(_node: str, settings: Settings, question: messages.FetchQuestion) -> NoAnswer:
     folder = RescueFolder(settings.state_dir, question["job"], question["number"])
     folder.keep_plan(question["kept"])
-    others = question.get("other_sources", {})
+    others = question["other_sources"]
     sources = {
-        name: [(host, port) for host, port in (first, *others.get(name, ()))]
+        name: [(host, port) for host, port in (first, *others[name])]
         for name, first in question["sources"].items()
     }
     transfer.RescueFetch(folder, bytes.fromhex(question["key"])).fetch(sources, question["kept"])
@@ -275,16 +273,3 @@ def drop(_node: str, settings: Settings, question: JobQuestion) -> messages.Resc
     costs = rescue_costs(settings.state_dir, question["job"])
     drop_rescues(settings.state_dir, question["job"])
     return costs
-
-
-HANDLERS = {
-    messages.STATUS: status,
-    messages.RESCUE: rescue,
-    messages.SAVE: save,
-    messages.OFFER: offer,
-    messages.FETCH: fetch,
-    messages.REPLAY: replay,
-    messages.OUTCOME: outcome,
-    messages.DROP: drop,
-}
-"""Only for a running agent of the older release 56b7c01c, which loads this file after an upgrade."""

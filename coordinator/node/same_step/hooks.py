@@ -45,9 +45,7 @@ class HookedRank:
     journal_from: int = 0
     """The oldest step in its journal."""
     mirrors: int | None = None
-    """The rank whose journal it has a copy of. None for the hook of an older release, which knows fewer
-    requests.
-    """
+    """The rank whose journal it has a copy of. None for the hooks up to 56b7c01c, which don't say."""
     tolerant: bool | None = None
     """Whether its proof has a tolerance. None if the job has a hook that knows only the exact proof."""
 

@@ -66,8 +66,6 @@ def write_tensors(
 
 
 def _announced_bytes(rank: HookedRank) -> int:
-    """Return how many bytes a donor will write at least; 0 if its hook is too old to say."""
-    if rank.mirrors is None:  # only older hooks report none
-        return 0
+    """Return how many bytes a donor will write at least."""
     size = ask_hook(rank.pid, "size").get("bytes")
     return max(size, 0) if isinstance(size, int) else 0

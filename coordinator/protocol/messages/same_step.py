@@ -67,7 +67,7 @@ class GroupFingerprints(TypedDict):
 
 
 class HookAnswer(TypedDict):
-    """What the hooks of one tree say. Older agents and hooks leave out the optional fields."""
+    """What the hooks of one tree say."""
 
     runs: bool
     ranks: list[int]
@@ -83,12 +83,14 @@ class HookAnswer(TypedDict):
     """The phases that its ranks have reached in this incarnation's replay; empty if there was none."""
     first_skipped: int
     refusal: str
-    doubt: NotRequired[str]
+    doubt: str
     """Why some deaths would be rollbacks, although there is no obstacle."""
     tolerant: NotRequired[bool]
-    """Whether the job was seen not to be deterministic, so that the check of a replay allows for rounding."""
-    why_last_stop: NotRequired[str]
-    journal_from: NotRequired[int]
+    """Whether the job was seen not to be deterministic, so that the check of a replay allows for rounding.
+    Missing without ranks, and if the job has a hook of a357bd17, which knows only the exact check.
+    """
+    why_last_stop: str
+    journal_from: int
     """The oldest step of which all its ranks have a record."""
     groups: NotRequired[list[RankGroup]]
     """Present if the question has asked for fingerprints."""
@@ -101,7 +103,7 @@ class RescueQuestion(JobQuestion):
     """Names this rescue, and the plan that is made of it."""
     trees: list[int]
     """The trees that run here."""
-    digests: NotRequired[bool]
+    digests: bool
     """Whether the reports may have one digest in place of each step's fingerprints."""
 
 
@@ -139,11 +141,9 @@ class RescueAnswer(TypedDict):
     problems: list[str]
     kept: list[StoredRescue]
     """The earlier rescues that this node has files of."""
-    excerpts: NotRequired[list[StoredRescue]]
-    """The earlier rescues for which this node has only an excerpt of the plan. An agent that omits this field
-    must be sent whole plans.
-    """
-    versions: NotRequired[list[tuple[int, int, int]]]
+    excerpts: list[StoredRescue]
+    """The earlier rescues for which this node has only an excerpt of the plan."""
+    versions: list[tuple[int, int, int]]
     """The rank, step and token of each complete version in the job's mirror on this node."""
 
 
@@ -154,7 +154,7 @@ class SaveQuestion(JobQuestion):
 
 class FilesAnswer(TypedDict):
     files: list[str]
-    damaged: NotRequired[list[int]]
+    damaged: list[int]
     """The ranks whose version on this node fails its checksum, and so is not among the files."""
 
 
@@ -172,7 +172,7 @@ class FetchQuestion(OfferQuestion):
     kept: StoredReplayPlan
     sources: dict[str, tuple[str, int]]
     """The host and port that offer each file."""
-    other_sources: NotRequired[dict[str, list[tuple[str, int]]]]
+    other_sources: dict[str, list[tuple[str, int]]]
     """Further donors of the same tensors. Each then sends a share of the parameters."""
 
 

@@ -98,11 +98,8 @@ def _note_same_step(job: str, state: Readiness) -> None:
     The facts come from the *hook*, our code in each rank. A job that is ready may still lack some:
 
     - `steps_since_take` is None before the first take.
-    - `skippable_steps` is None if the hook or the agents are too old to report it.
-    - `tolerant` is None if they are too old to compare recomputed values within a tolerance.
+    - `tolerant` is None if the hook is too old to compare recomputed values within a tolerance.
     """
-    from cw_snapshot.coordinator.cluster.hook_states import READY
-
     note(printable(f"same-step recovery of job {job}: {state.verdict}"))
     if state.mirror and not state.blames_mirror:
         note(printable(f"  mirror: {state.mirror.summary()}"))
@@ -111,14 +108,12 @@ def _note_same_step(job: str, state: Readiness) -> None:
         note(f"  a recovery could skip {steps} since the last take")
     elif state.skippable_steps is not None:
         note("  this holds once the job has a snapshot from after its first step")
-    elif state.verdict == READY:
-        note("  this is not certain: the job's hook or agents are of an older release, which checks less")
     if state.tolerant:
         note("  the job was seen not to be deterministic: recomputed values are compared within a tolerance")
     elif state.tolerant is None and state.skippable_steps is not None:
         note(
-            "  unless its kernels are deterministic, a death may be a rollback: its hook or agents are of an "
-            "older release. Upgrade the nodes, and start the job anew"
+            "  unless its kernels are deterministic, a death may be a rollback: its hook is of an older "
+            "release. Start the job anew"
         )
 
 

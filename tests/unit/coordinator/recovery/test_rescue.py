@@ -179,7 +179,7 @@ class FakeNodes(same_step.SameStepRecovery):
     def _answer(self, topic, rank, question):
         if topic == asked.SAVE:
             group = parts_of(question["kept"], [rank])[rank]["group"]
-            return {"files": [f"journal-{rank}", f"mirror-{rank - 1}", f"tensors-{group}"]}
+            return {"files": [f"journal-{rank}", f"mirror-{rank - 1}", f"tensors-{group}"], "damaged": []}
         own, mirrored = (
             {"rank": r, "stops": [], "fingerprints": [(9, self.prints[r])]} for r in (rank, rank - 1)
         )
@@ -187,7 +187,7 @@ class FakeNodes(same_step.SameStepRecovery):
         report |= {"own": own, "mirrored": mirrored}
         if question["digests"]:
             _digest_fingerprints(report)
-        return {"reports": [report], "problems": [], "kept": [], "excerpts": []}
+        return {"reports": [report], "problems": [], "kept": [], "excerpts": [], "versions": []}
 
 
 def test_replicas_are_found_by_digests_and_few_nodes_get_the_whole_plan():

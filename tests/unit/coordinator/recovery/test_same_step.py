@@ -78,14 +78,16 @@ def test_a_job_is_not_called_ready_after_a_refused_replay(tmp_path, monkeypatch,
     jobs.save(job)
     kept = [{"snapshot": "s", "refusal": refusal}] if refusal else []
     monkeypatch.setattr(
-        same_step, "ask_each", lambda *_: {"n1": {"kept": kept, "reports": [], "problems": []}}
+        same_step,
+        "ask_each",
+        lambda *_: {"n1": {"kept": kept, "reports": [], "problems": [], "excerpts": [], "versions": []}},
     )
-    monkeypatch.setattr(hook_states, "hook_states", lambda *_: {0: {"refusal": "", "obstacle": ""}})
     recovery = same_step.SameStepRecovery("a", MagicMock(), ["n1"])
     recovery.rescue([], "s")
     recovery.hand_over_recorded(jobs)
     doubt = f"in doubt: its last same-step replay was refused: {refusal}"
-    assert hook_states.readiness(jobs.find("a"), MagicMock()).verdict == (doubt if refusal else "ready")
+    readiness = readiness_of(monkeypatch, [[1], [1]], start_findings=jobs.find("a").start_findings)
+    assert readiness.verdict == (doubt if refusal else "ready")
 
 
 def test_nobody_waits_for_the_outcome_of_a_replay_whose_leader_has_died(tmp_path):
@@ -111,7 +113,7 @@ def running(monkeypatch, prints, **changes):
     return astuple(readiness_of(monkeypatch, prints, **changes))[:3]
 
 
-def readiness_of(monkeypatch, prints, *, nodes=("n1", "n2"), **changes):
+def readiness_of(monkeypatch, prints, *, nodes=("n1", "n2"), start_findings=(), **changes):
     """Return the readiness of a job with a rank on each node, whose tensors have these fingerprints."""
 
     def states(_job, _cluster, wanted=None):
@@ -128,7 +130,8 @@ def readiness_of(monkeypatch, prints, *, nodes=("n1", "n2"), **changes):
         return answers
 
     monkeypatch.setattr(hook_states, "hook_states", states)
-    return hook_states.readiness(ClusterJob("a", 1, list(nodes), [], ""), MagicMock())
+    job = ClusterJob("a", 1, list(nodes), [], "", start_findings=list(start_findings))
+    return hook_states.readiness(job, MagicMock())
 
 
 @pytest.mark.parametrize("prints", [[[1], [1]], [[1], [2]]])
