@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Sequence
 
 from tests.support.simulation.scheduler import EPOCH, Machine, ViolationError, scheduler
-from tests.support.simulation.slurm.controller import BATCH, Controller, SlurmJob
+from tests.support.simulation.slurm.controller import Controller, SlurmJob
 
 UID = 1000
 _PARTITION = "main"
@@ -105,14 +105,6 @@ class Commands:
         jobs = [job for job in jobs if states == "all" or job.state in states.split(",")]
         if options.get("--format") == "%A|%x|":
             return "".join(f"{job.number}||\n" for job in jobs)
-        if "--steps" in options:
-            rows = [
-                {"JobID": job.number, "StepID": f"{job.number}.{step.name}", "Nodes": _hostlist(step.nodes)}
-                for job in jobs
-                for step in job.steps.values()
-                if not step.has_ended or step.name == BATCH
-            ]
-        else:
-            rows = [_fields_of(job) for job in jobs]
+        rows = [_fields_of(job) for job in jobs]
         columns = [column.partition(":")[::2] for column in options["--Format"].split(",")]
         return "".join("".join(f"{row[name]}{end}" for name, end in columns) + "\n" for row in rows)

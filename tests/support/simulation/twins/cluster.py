@@ -53,7 +53,7 @@ class TwinCluster(SimulatedCluster):
 
     def _start_child(self, words: Sequence[str], environment: dict[str, str]) -> Process:
         module, *arguments = words[words.index("-m") + 1 :]
-        if ".standby." not in module:
+        if not {"standby", "slurm"}.intersection(module.split(".")):
             return super()._start_child(words, environment)
         role = module.rpartition(".")[2]
         machine = scheduler.process.machine
