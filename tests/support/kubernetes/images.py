@@ -12,13 +12,13 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.metadata import version
 from pathlib import Path
 
+from cw_snapshot._system.build import this_build
 from tests.support.kubernetes.cluster import CHECKOUT, PAUSE
 
 RELEASED = os.environ.get("AGENT_IMAGE")
-TAG = version("cw-snapshot")
+TAG = this_build().version
 AGENT = f"localhost/cw-snapshot:{TAG}"
 WITH_ENTRY_POINT = "localhost/entry-point:1"
 """Prints each of its arguments, which are by default the word `default`."""
