@@ -117,7 +117,9 @@ class RunGeneration:
     """When the generation started, or was last restored."""
     has_snapshot: bool = False
     eviction: _Eviction = ""
-    """Only read, and only without `save`: release c2abaf65 has stored no more than this of a save."""
+    """The stage of `save`, and all that release c2abaf65 has stored of one. A driver of 0.3.0 may read the
+    record in the middle of an upgrade. Without this, it would end a run whose rank has only lost its peer.
+    """
     evicted_at: float = 0
     """When the last eviction began; once it is over, when it ended."""
     census: PodCensus | None = None
@@ -186,7 +188,7 @@ class RunGeneration:
         return replace(
             self,
             save=save,
-            eviction="",
+            eviction=_EVICTIONS.get(save.stage, "saving"),
             evicted_at=self.evicted_at if self.eviction_stage else now,
             has_snapshot=self.has_snapshot or save.is_saved,
         )

@@ -360,3 +360,8 @@ def test_a_start_without_a_snapshot_is_counted_and_excuses_no_failure(run, agent
     assert run.ask("c") == "run"
     assert "--excused" not in service._options(run.record, 1)
     assert outcomes(run, tmp_path) == [("started-anew", "no-snapshot")]
+
+
+def test_a_driver_that_is_not_upgraded_yet_sees_a_save(run, agent):
+    saver_of(run, agent).change_save(SAVED)
+    assert run.record.generation.eviction == "saving"
