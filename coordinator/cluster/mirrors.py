@@ -87,7 +87,7 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
 
 def _refuse_beyond_capacity(budget: int, opened: Mapping[str, asked.OpenMirrorAnswer | CwError]) -> None:
     for node, answer in opened.items():
-        if not isinstance(answer, CwError) and answer.get("capacity", budget) < budget:
+        if not isinstance(answer, CwError) and answer["capacity"] < budget:
             raise UsageError(
                 what=f"--mirror asks for {budget >> 20} MiB, and {node} has {answer['capacity'] >> 20} MiB "
                 "for it; give --mirror auto, or enlarge /dev/shm or the tmpfs of its agent's cache_dir"

@@ -70,7 +70,7 @@ class StepSurvey:
     @property
     def withholds_exits(self) -> bool:
         """Whether all wrappers can hide an exit from Slurm. Those of release c2abaf65 can't."""
-        return all(task.get("withholds_exit") for task in self.tasks)
+        return all(task["withholds_exit"] for task in self.tasks)
 
     @property
     def layout(self) -> str:

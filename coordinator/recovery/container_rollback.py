@@ -169,7 +169,7 @@ class ContainerRollback:
             migrating=any(answer["migrating"] for answer in answered.values()),
             stopped_up_to=_stopped_up_to(job, answered, job_record),
             unused=max((answer["unused"] for answer in answered.values()), default=0),
-            rescuing=any(answer.get("rescuing") for answer in answered.values()),
+            rescuing=any(answer["rescuing"] for answer in answered.values()),
         )
 
     def _lacking_gpu_verdict(
@@ -183,7 +183,7 @@ class ContainerRollback:
         abilities: dict[str, list[str]] = {}
         for tree in job.trees:
             if tree.has_container:
-                abilities |= answered[tree.node].get("gpu_abilities", {}).get(str(tree.tree), {})
+                abilities |= answered[tree.node]["gpu_abilities"].get(str(tree.tree), {})
         # To give its verdict, a node asks its GPU driver. The polls of a healthy job must not cause that.
         if not (abilities and assess(job).is_down):
             return {}
@@ -342,7 +342,7 @@ def _stopped_up_to(
     stopped_incarnations = [
         tree.incarnation
         for tree in job.trees
-        if tree.has_container and tree.tree in answered[tree.node].get("stopped", ())
+        if tree.has_container and tree.tree in answered[tree.node]["stopped"]
     ]
     stopped_in_record = job_record.incarnation if job_record and job_record.stop_asked else -1
     return max([*stopped_incarnations, stopped_in_record])

@@ -183,7 +183,7 @@ class HealthChecker:
             report.issues += issues_from_readings(
                 node, readings, rules, spare=node not in job.nodes, failed=failed
             )
-            problems = readings.get("problems", [])
+            problems = readings["problems"]
             report.problems += [
                 f"{node}: {problem}" for problem in (*problems, *unchecked_warnings(readings, rules))
             ]

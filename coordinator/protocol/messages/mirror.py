@@ -18,7 +18,7 @@ from cw_snapshot.errors import UsageError
 LABEL = "same-step-mirror"
 """The label with the bytes that a job's mirror may use on each node. Snapshots and restores keep labels."""
 AUTO_BUDGET = 1 << 50
-"""For `--mirror auto`. Nodes of all releases allocate only what the ranks need and their memory allows."""
+"""For `--mirror auto`. Nodes allocate only what the ranks need and their memory allows."""
 _LEAST_BUDGET = 1 << 20
 
 
@@ -63,15 +63,18 @@ class OpenMirrorQuestion(JobQuestion):
     """
 
 
-class OpenMirrorAnswer(TypedDict):
+class MirrorPort(TypedDict):
     port: int
     key: str
     """Hexadecimal. It authenticates and encrypts the connections to that port."""
-    capacity: NotRequired[int]
+
+
+class OpenMirrorAnswer(MirrorPort):
+    capacity: int
     """The most bytes that slots could ever have on the node."""
 
 
-class HolderJson(OpenMirrorAnswer):
+class HolderJson(MirrorPort):
     node: str
     host: str
 

@@ -46,11 +46,11 @@ class WrappedTask(TypedDict):
     folder: str
     variables: str
     """A digest of the task's environment; only for rank 0."""
-    dates: NotRequired[str]
+    dates: str
     """Likewise, of only the variables that hold a date, which `variables` leaves out."""
     has_handler: NotRequired[bool]
     """Whether the task's command catches SIGTERM."""
-    withholds_exit: NotRequired[bool]
+    withholds_exit: bool
     sessions: NotRequired[list[int]]
     """The session ids of its processes; only for a batch script."""
     job: NotRequired[str]

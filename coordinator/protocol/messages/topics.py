@@ -124,7 +124,7 @@ class RollbackOrder(TypedDict, total=False):
     files: str
     """Replaces the `--files` of tree 0's standby, unless empty."""
     sets_aside: bool
-    """Use `--files set-aside`. It has its own field, since older agents would fail at that in `files`."""
+    """Use `--files set-aside` where the restore would rewind."""
     no_replay: str
     """Why a job with `--same-step` goes on from its snapshot, and not from the step at which it failed."""
 
@@ -160,12 +160,12 @@ class ContainerTreesAnswer(TypedDict):
     """A tree here waits for the outcome of a migration."""
     unused: int
     """An incarnation number above those of all the job's records here."""
-    rescuing: NotRequired[bool]
+    rescuing: bool
     """A standby here is saving the surviving ranks' state for a same-step recovery, and will then end them.
     """
-    stopped: NotRequired[list[int]]
+    stopped: list[int]
     """The trees here that `stop` has reached."""
-    gpu_abilities: NotRequired[dict[str, dict[str, list[str]]]]
+    gpu_abilities: dict[str, dict[str, list[str]]]
     """By tree number, what a spare's verdict of `gpu-check` must have passed, with the versions of NCCL."""
 
 
@@ -437,14 +437,16 @@ class GpuHealthJson(TypedDict, total=False):
     """The driver's error codes of the last hour."""
 
 
-class HealthAnswer(TypedDict, total=False):
+class HealthAnswer(TypedDict):
     """A node's GPU and NIC sensor readings. Durations are in seconds."""
 
     problems: list[str]
-    complete: bool
-    nics: list[NicHealthJson]
-    gpus: list[GpuHealthJson]
-    driver_silent_for: float
+    complete: NotRequired[bool]
+    """False if a sensor could not be read; otherwise missing."""
+    nics: NotRequired[list[NicHealthJson]]
+    """Missing unless the NICs were asked for and read, as is `gpus`."""
+    gpus: NotRequired[list[GpuHealthJson]]
+    driver_silent_for: NotRequired[float]
 
 
 class WaitsQuestion(TreeQuestion):

@@ -192,7 +192,7 @@ def _check_dates(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
         return record
     saved = next(saved for saved in record.steps if saved.id == start.id)
     environment = environment_of(caller.peer.pid)
-    has_old_date = start.has_old_time or saved.dates != task.get("dates", "")
+    has_old_date = start.has_old_time or saved.dates != task["dates"]
     # The digest of the variables leaves out those that are named like TMPDIR.
     may_have_old_name = saved.variables != task["variables"] or any("TMP" in name for name in environment)
     script = script_of(record.number) if has_old_date or may_have_old_name else ""

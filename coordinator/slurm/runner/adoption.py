@@ -254,7 +254,7 @@ class StepAdopter:
             folder=first_task["folder"],
             layout=survey.layout if gpu else "",
             variables=first_task["variables"],
-            dates=first_task.get("dates", ""),
+            dates=first_task["dates"],
         )
         containers.note_container(protected_step, first_task, selected.job.nodes)
         record = ClusterJob(

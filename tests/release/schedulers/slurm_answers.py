@@ -99,6 +99,8 @@ class SlurmNode:
             "command": facts.command,
             "folder": variables["PWD"],
             "variables": digest_of_variables(variables),
+            "dates": "",
+            "withholds_exit": False,
         }
 
     def survey(self, _cluster: Any, steps: dict[str, Any]) -> dict[str, StepSurvey]:

@@ -22,4 +22,13 @@ def waiting(node, rank, *, trees=3, owner=OWNER, slurm_job=""):
 
 
 def answer(*trees, **fields):
-    return {"trees": trees, "waiting": [], "migrating": False, "unused": 0, **fields}
+    return {
+        "trees": trees,
+        "waiting": [],
+        "migrating": False,
+        "unused": 0,
+        "rescuing": False,
+        "stopped": [],
+        "gpu_abilities": {},
+        **fields,
+    }

@@ -55,6 +55,7 @@ from cw_snapshot.snapshot.restore import gpu_restore
 from cw_snapshot.snapshot.take import gpu_take
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 from tests.support import fake_gpu
 from tests.support.engine import eventually, whole_lines
 from tests.support.fake_gpu import GPU, KIB
@@ -264,7 +265,9 @@ class GpuNodes:
     def _work(self, node: str, root: int, frames: FramedSocket) -> None:
         worker = OperationWorker(frames, BarrierParticipant(1, node, GPU_TAKE))
         nothing = partial(pytest.fail, "nothing is stored")
-        place = OperationContext(Settings(), JobStore(self.folder), nothing, worker.broker, worker.progress)
+        place = OperationContext(
+            Settings(), JobStore(self.folder), nothing, RefusingBroker(), worker.progress
+        )
         work = Work(NodeTakeRequest("gpus", root=root, gpu=True), place)
         try:
             worker.run(work)

@@ -45,7 +45,8 @@ def test_a_gpu_that_needs_a_reset_is_the_cause_of_a_failure(
 ) -> None:
     def read(asked: list[str], *_: object, **__: object) -> dict[str, HealthAnswer]:
         return {
-            node: HealthAnswer(gpus=[GpuHealthJson(index=0, action=action * (node == "b"))]) for node in asked
+            node: HealthAnswer(problems=[], gpus=[GpuHealthJson(index=0, action=action * (node == "b"))])
+            for node in asked
         }
 
     real = HealthChecker(Settings(tmp_path), {})

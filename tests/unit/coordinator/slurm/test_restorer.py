@@ -56,7 +56,7 @@ class RequeuedStep(RecordedJob):
         )
         self.errors = []
         self.tried = []
-        task = {"state": "waiting", "size": 2, "pid": 1, "starttime": 1, "tether": 3}
+        task = {"state": "waiting", "size": 2, "pid": 1, "starttime": 1, "tether": 3, "dates": ""}
         self.survey = StepSurvey([(f"n{rank}", task | {"rank": rank}) for rank in range(2)])
         monkeypatch.setattr(restorer, "survey_steps", lambda _, steps: dict.fromkeys(steps, self.survey))
         monkeypatch.setattr(restorer, "Cluster", MagicMock())
