@@ -303,8 +303,7 @@ class SameStepRecovery:
                 number=stored["number"],
                 key=self._key,
                 kept=stored,
-                sources={name: endpoints[0] for name, endpoints in donors.items()},
-                other_sources={name: endpoints[1:] for name, endpoints in donors.items()},
+                sources=donors,
             )
         answers = self._ask(messages.FETCH, questions, _COPY_LIMIT)
         for node, answer in answers.items():
@@ -433,11 +432,11 @@ class SameStepRecovery:
     def _note_costs(self, costs: Mapping[str, messages.RescueCosts]) -> None:
         """Add up the nodes' counts, unless one of the job's nodes has given none."""
         report = self.report
-        report.short_of_memory = sorted(node for node, cost in costs.items() if cost.get("memory_was_short"))
-        if self._stored_plan and all(costs.get(node) for node in self._ranks):
-            report.network_bytes = sum(cost.get("network_bytes", 0) for cost in costs.values())
-            report.disk_bytes = sum(cost.get("disk_bytes", 0) for cost in costs.values())
-            sizes = {node: cost.get("sizes", {}) for node, cost in costs.items()}
+        report.short_of_memory = sorted(node for node, cost in costs.items() if cost["memory_was_short"])
+        if self._stored_plan and all(node in costs for node in self._ranks):
+            report.network_bytes = sum(cost["network_bytes"] for cost in costs.values())
+            report.disk_bytes = sum(cost["disk_bytes"] for cost in costs.values())
+            sizes = {node: cost["sizes"] for node, cost in costs.items()}
             report.lost_state_bytes = self._holders.lost_state_bytes(
                 self._stored_plan["plan"], self._ranks, sizes
             )

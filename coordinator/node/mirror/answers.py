@@ -83,7 +83,7 @@ def open_mirror(
             folder = make_private_dir(folders.make_memory_folder(state_dir, node, parent) / job)
             live = make_private_dir(folder / f"live-{secrets.token_hex(8)}")
             with listen_everywhere() as listener:
-                access = messages.OpenMirrorAnswer(port=listener.getsockname()[1], key=secrets.token_hex(32))
+                access = messages.MirrorPort(port=listener.getsockname()[1], key=secrets.token_hex(32))
                 mirror = {**question, **access}
                 write_json(live / ORDER, mirror, durable=False)
                 _spawn(state_dir, live, listener)

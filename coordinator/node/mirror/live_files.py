@@ -11,7 +11,7 @@ import fcntl
 from pathlib import Path
 from typing import TypedDict
 
-from cw_snapshot.coordinator.protocol.messages.mirror import OpenMirrorAnswer, OpenMirrorQuestion
+from cw_snapshot.coordinator.protocol.messages.mirror import MirrorPort, OpenMirrorQuestion
 from cw_snapshot.coordinator.records.directory import flocked
 
 ORDER = "order.json"
@@ -23,7 +23,7 @@ LINKS = "links.json"
 LOG = "log"
 
 
-class MirrorSettings(OpenMirrorQuestion, OpenMirrorAnswer):
+class MirrorSettings(OpenMirrorQuestion, MirrorPort):
     """The budget of a job's mirror on this node, and the port and key at which it holds versions."""
 
 

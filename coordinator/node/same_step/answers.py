@@ -211,11 +211,7 @@ def offer(_node: str, settings: Settings, question: messages.OfferQuestion) -> m
 def fetch(_node: str, settings: Settings, question: messages.FetchQuestion) -> NoAnswer:
     folder = RescueFolder(settings.state_dir, question["job"], question["number"])
     folder.keep_plan(question["kept"])
-    others = question["other_sources"]
-    sources = {
-        name: [(host, port) for host, port in (first, *others[name])]
-        for name, first in question["sources"].items()
-    }
+    sources = {name: [(host, port) for host, port in donors] for name, donors in question["sources"].items()}
     transfer.RescueFetch(folder, bytes.fromhex(question["key"])).fetch(sources, question["kept"])
     return {}
 

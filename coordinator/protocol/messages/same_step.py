@@ -170,10 +170,8 @@ class OfferAnswer(TypedDict):
 
 class FetchQuestion(OfferQuestion):
     kept: StoredReplayPlan
-    sources: dict[str, tuple[str, int]]
-    """The host and port that offer each file."""
-    other_sources: dict[str, list[tuple[str, int]]]
-    """Further donors of the same tensors. Each then sends a share of the parameters."""
+    sources: dict[str, list[tuple[str, int]]]
+    """The hosts and ports that offer each file. Each donor of the same tensors sends a share of them."""
 
 
 class ReplayQuestion(TreeQuestion):
@@ -187,8 +185,8 @@ class ReplayOutcomeAnswer(TypedDict):
     """
 
 
-class RescueCosts(TypedDict, total=False):
-    """What the job's rescues have cost on one node. Older agents leave it out."""
+class RescueCosts(TypedDict):
+    """What the job's rescues have cost on one node."""
 
     network_bytes: int
     """Received from other nodes."""

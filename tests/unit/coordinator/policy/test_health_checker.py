@@ -24,7 +24,7 @@ AWAY = UsageError(what="it is away")
 
 @pytest.fixture
 def agents():
-    return {node: preparing(Mock(node=node, **{"ask.return_value": {}})) for node in "abcd"}
+    return {node: preparing(Mock(node=node, **{"ask.return_value": {"problems": []}})) for node in "abcd"}
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_a_job_that_a_migration_has_killed_should_run(checker, tmp_path):
 
 @pytest.mark.parametrize(("with_gpus", "unknown", "without_nvml"), [("a", "c", "b"), ("d", "", "bc")])
 def test_only_a_gpu_job_needs_spares_with_nvml(checker, agents, with_gpus, unknown, without_nvml):
-    agents[with_gpus].ask.return_value = {"gpus": [{"index": 0, "slowdown": 90}]}
+    agents[with_gpus].ask.return_value = {"problems": [], "gpus": [{"index": 0, "slowdown": 90}]}
     for node in "bc":
         agents[node].ask.return_value = {"problems": ["no NVML"]}
     report = checker.check_health(JOB, list("adbc"), SENSORS)
@@ -78,7 +78,7 @@ def test_only_a_gpu_job_needs_spares_with_nvml(checker, agents, with_gpus, unkno
 def test_spares_are_judged_more_strictly_and_keep_no_listener(checker, agents):
     agents["b"].ask.side_effect = AWAY
     for node in "ac":
-        agents[node].ask.return_value = {"nics": [nic_reading("eth0", down_for=1)]}
+        agents[node].ask.return_value = {"problems": [], "nics": [nic_reading("eth0", down_for=1)]}
     report = checker.check_health(JOB, list("abc"), SENSORS)
     assert ([issue.node for issue in report.issues], report.unknown) == (["c"], {"b"})
     assert [agents[node].ask.call_args.args[1]["stay"] for node in "ac"] == [310, 0]
