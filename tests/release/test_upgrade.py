@@ -133,7 +133,8 @@ def test_a_node_of_another_version_is_not_dead(installed: Command, engine: Engin
         restart_agent(lab, "n1")
         for options in ((), ("--assume-dead", "n2")):
             refusal = today("recover", "job", *options, exits=3)
-            assert (refusal["code"], list(refusal["versions"])) == ("version-differs", ["n2"])
+            assert refusal["code"] == "version-differs"
+            assert "the agent of n2 runs" in refusal["message"]
         assert installed("take", "job", exits=3)["code"] == "version-differs"
         conditions = [node["condition"] for node in today("cluster nodes")["nodes"]]
         assert conditions == ["up", "other-version", "other-version"]

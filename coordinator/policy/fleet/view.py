@@ -17,11 +17,12 @@ from cw_snapshot.coordinator.policy.fleet.reasons import (
     ReasonTexts,
 )
 from cw_snapshot.coordinator.protocol.lifecycle.protection import ProtectionFacts, protection_of
+from cw_snapshot.coordinator.records.protection_switch import SWITCHED_OFF
 from cw_snapshot.errors.versions import versions_text
 
 _MOST_GROUPS_OF_REASON = 3
-_EFFECTS_OF_OTHER_VERSION = ("", "no-agent", "no-runner", "overdue", "takes-fail", "too-young")
-"""The reasons that a job may get only because a node refuses us; "" until somebody has noticed that."""
+_CHOSEN_REASONS = (OBSERVED, SWITCHED_OFF, "not-selected", "opted-out", "interactive", "no-requeue")
+"""The reasons that a person has chosen. Any other may only follow from a node's refusals."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +136,7 @@ class FleetView:
         reason, fix = SLURM_TEXTS[VERSION_DIFFERS]  # the same under both schedulers
         jobs = []
         for job in self.jobs:
-            may_be_affected = versions and job.nodes and job.code in _EFFECTS_OF_OTHER_VERSION
+            may_be_affected = versions and job.nodes and job.code not in _CHOSEN_REASONS
             nodes = versions.keys() & node_lists.parse(job.nodes) if may_be_affected else ()
             if nodes:
                 evidence = versions_text({node: versions[node] for node in nodes})

@@ -6,7 +6,7 @@ from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 def test_another_version_is_named_in_place_of_its_effects_only():
     jobs = [
         FleetJob("1", "alice", "n[1-4]", 8, saved_at_notice=True),
-        FleetJob("2", "alice", "n3", 8, code="no-agent"),
+        FleetJob("2", "alice", "n3", 8, code="between-steps"),
         FleetJob("3", "alice", "n3", 8, code="no-requeue"),
         FleetJob("4", "alice", "n[1-2],n30", 8),
     ]
