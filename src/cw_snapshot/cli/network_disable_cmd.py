@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _POLL_SECONDS = 0.2
 _MEANINGS = {
-    ExitCode.REFUSED: "the agent or kernel of the node is too old",
+    ExitCode.REFUSED: "the node's agent has another version, or its kernel is too old",
     ExitCode.ABORTED: "the agent does not answer",
     ExitCode.NOT_FOUND: "no such node or NIC",
 }

@@ -172,8 +172,8 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     states = {job: answers.state for job, answers in answers_by_job.items()}
 
     if everything:
-        # --all has read every record, so use it to repair the lists of running jobs. They may lack what an
-        # older release, or another machine, has started.
+        # --all has read every record, so use it to repair the lists of running jobs. They may lack what
+        # another machine has started.
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
         cluster_store.list_again(running - indexed_ids)

@@ -59,7 +59,7 @@ def test_mistakes_are_noticed(text: str, wrong: int) -> None:
 
 
 def test_messages_name_what_exists() -> None:
-    rooms = ("cli", "coordinator", "errors", "lab", "legacy", "snapshot", "storage")
+    rooms = ("cli", "coordinator", "errors", "lab", "snapshot", "storage")
     sources = [path for room in rooms for path in (PROJECT / "src/cw_snapshot" / room).rglob("*.py")]
     assert sources
     assert [f"{path}: {bad}" for path in sources for text in strings(path) for bad in mistakes(text)] == []

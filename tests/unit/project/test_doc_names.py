@@ -15,7 +15,7 @@ FOLDERS = (
     *("benchmarks", "coordinator", "cuda_ckpt_c", "deploy", "docs", "examples"),
     *("native", "scripts", "snapshot", "src", "storage", "tests"),
 )
-FIRST_PARTS = (*FOLDERS, "cli", "errors", "lab", "legacy", "same_step", "tensors")
+FIRST_PARTS = (*FOLDERS, "cli", "errors", "lab", "same_step", "tensors")
 """With which a name of ours begins. The folders of src/cw_snapshot are named without that prefix."""
 FOREIGN = {
     *("train.py", "cuda.h", "nvml.h", "criu/seize.c", "criu/cr-dump.c", "RESTORE.md"),
