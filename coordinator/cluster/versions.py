@@ -15,7 +15,7 @@ from cw_snapshot.errors.versions import VersionDiffersError
 
 def other_versions(answers: Mapping[str, object]) -> dict[str, str]:
     """Return each node whose answer or error shows another version than ours, with that version."""
-    versions = {}
+    versions: dict[str, str] = {}
     for node, answer in answers.items():
         if isinstance(answer, VersionDiffersError):
             versions |= answer.versions

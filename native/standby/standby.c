@@ -335,13 +335,12 @@ static void send_notice(void)
 
 static void read_answer(void)
 {
-	static const char failed[] = "note the job could not be saved"; /* earlier agents send no `done` */
 	char *word = cw_receive(notice.agent);
 	double seconds;
 
 	if (word && sscanf(word, "hold %lf", &seconds) == 1)
 		cw_pod_note_agents_limit(seconds);
-	if (word && (!strcmp(word, "done") || !strncmp(word, failed, sizeof(failed) - 1)))
+	if (word && !strcmp(word, "done"))
 		notice.open = 0;
 	if (word)
 		return;

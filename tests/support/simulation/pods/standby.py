@@ -417,7 +417,7 @@ class PodStandby:
         word = self._receive(notice.agent)
         if word.startswith("hold ") and self._stop.came and not self._stop.has_drivers_word:
             self._stop.limit = scheduler.now + float(word.split()[1])
-        if word == "done" or word.startswith("note the job could not be saved"):
+        if word == "done":
             notice.is_open = False
         if word:
             return
