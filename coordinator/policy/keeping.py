@@ -63,7 +63,7 @@ def retain(settings: Settings, job: str, request: RetentionRequest, term: str) -
         if term:
             with dropping(ClusterStoreUnreachableError):
                 leader.check_term(open_store(settings), term)
-        deleted = apply_retention(repository, job, policy, request.get("owner", ""))
+        deleted = apply_retention(repository, job, policy, request["owner"])
     except CwError as error:
         return _failure(error)
     return ExitCode.OK, CommandReply(deleted=[ref.snapshot for ref in deleted])

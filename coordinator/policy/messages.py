@@ -56,7 +56,7 @@ class WebhookDelivery(TypedDict):
     event: WebhookEvent
 
 
-class RetentionRequest(TypedDict, total=False):
+class RetentionRequest(TypedDict):
     retention: dict[str, object]
     """As in the policy file."""
     timezone: str
