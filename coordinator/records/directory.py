@@ -110,7 +110,7 @@ def write_json(path: Path, document: Any, *, durable: bool = True) -> None:
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         with os.fdopen(fd, "w") as file:
-            file.write(json.dumps(document, indent=1))
+            file.write(json.dumps(document))  # `indent` takes five times as long, which a large job feels
             file.write("\n")
             file.flush()
             if durable:

@@ -70,7 +70,7 @@ class DirectoryStore(ClusterStore):
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
         path = self.state_dir / check_key(key, document=True)
         self._make_folders(key)
-        content = None if document is None else f"{json.dumps(document, indent=1)}\n".encode()
+        content = None if document is None else f"{json.dumps(document)}\n".encode()
         with ExitStack() as stack:
             temporary = None if content is None else stack.enter_context(_synced_copy(path, content))
             with self._writing(path.parent):
