@@ -112,7 +112,8 @@ class S3Clients:
         # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
         client = self._client(IDLE_TIMEOUT, payload_signing_enabled=signs_body)
         if signs_body:
-            client.meta.events.register("choose-signer.s3.PutObject", _choose_python_signer)
+            choose: Any = _choose_python_signer  # the stubs allow no handler a result
+            client.meta.events.register("choose-signer.s3.PutObject", choose)
         if self._endpoint.scheme != "https":
             client.meta.events.register("before-sign.s3.PutObject", _send_body_at_once)
         return client
