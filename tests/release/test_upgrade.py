@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -136,6 +137,10 @@ def test_a_node_of_another_version_is_not_dead(installed: Command, engine: Engin
             assert refusal["code"] == "version-differs"
             assert "the agent of n2 runs" in refusal["message"]
         assert installed("take", "job", exits=3)["code"] == "version-differs"
+        assert today("stop", "job", exits=3)["code"] == "version-differs"
+        (record,) = today("ps")["cluster_jobs"]
+        assert record["should_run"] and not record["stop_asked"]
+        assert ", so the job is not protected" in json.dumps(today("cluster status", exits=None))
         conditions = [node["condition"] for node in today("cluster nodes")["nodes"]]
         assert conditions == ["up", "other-version", "other-version"]
         assert_counts_on(engine, 2)

@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, R
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.errors.versions import versions_text
 from cw_snapshot.snapshot.findings import Finding
 
 
@@ -211,6 +212,9 @@ def _silent_among(names: Sequence[str], nodes: Mapping[str, NodeOverview]) -> li
 
 def doubt_of(job: JobOverview, nodes: Mapping[str, NodeOverview], now: float) -> str:
     """Return what is known of a job that is not down, although some of its agents don't answer."""
+    versions = versions_of(nodes[name] for name in job.nodes if name in nodes)
+    if versions:
+        return f"{versions_text(versions)}, so the job is not protected (version-differs)"
     silent = _silent_among(job.loss.suspects, nodes)
     if not silent:
         return ""

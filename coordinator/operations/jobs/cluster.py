@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.cluster.lifecycle import start, stop
+from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
@@ -174,8 +175,11 @@ class ClusterJobHandle(JobHandle):
         machine has started, and of which we have no record.
 
         :raises StopUnrecordedError: the trees have ended, but the store is away.
+        :raises VersionDiffersError: some of its nodes would refuse, so it is stopped on none.
         """
         from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
+
+        self._refuse_other_versions()
 
         # Record the stop before the kill, so that no recovery brings the job back. If the store is away, the
         # trees are ended all the same.
@@ -222,6 +226,17 @@ class ClusterJobHandle(JobHandle):
         document = {"job": self.id, "nodes": nodes, "exit_codes": [tree.exit_code for _, tree in ended_trees]}
         where = nodes_text(dict.fromkeys(nodes)) or "nodes that are assumed dead"
         return JobReport(document, f"{self.id} has ended on {where}")
+
+    def _refuse_other_versions(self) -> None:
+        """Raise if the job has a node of another version. Without a record, any node may be one of its."""
+        recorded_nodes: Sequence[str] = ()
+        with dropping(ClusterStoreUnreachableError):
+            recorded_nodes = jobs.nodes_that_may_run(self._records, self._records.find(self.id))
+        cluster = self._cluster.only(recorded_nodes) if recorded_nodes else self._cluster
+        answers = jobs.describe_nodes(self.id, cluster, ())
+        refuse_other_versions(
+            {node: answer for node, answer in answers.items() if recorded_nodes or jobs.running_trees(answer)}
+        )
 
     def _fence(self, record: ClusterJob) -> int:
         """Make the nodes reject commands that have lost their hold on the job, and return our epoch.

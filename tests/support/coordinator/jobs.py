@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+from cw_snapshot._system.build import this_build
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -31,7 +32,9 @@ class Agent:
     def describe(self, job: str, limit: timedelta = timedelta(), epoch: int = 0) -> wire.NodeFacts:
         if self.facts is None:
             raise NodeUnreachableError(node="it", address="nowhere", why="it is dead")
-        return self.facts
+        facts = wire.NodeFacts(version=this_build().version)
+        facts.MergeFrom(self.facts)
+        return facts
 
     def settle(self, operation: str, outcome: str | None) -> SimpleNamespace:
         self.describe("")

@@ -108,7 +108,7 @@ def print_overview(overview: StatusOverview) -> None:
             rows = _node_rows(overview.nodes, names_jobs=False)
         print_table(("NODES", "STATE", "USE"), rows[:_MOST_ROWS])
         _print_rest(len(rows), "groups of nodes")
-        answering = sum(node.answers for node in overview.nodes)
+        answering = sum(node.answers or bool(node.other_version) for node in overview.nodes)
         spares = compress(_free_spares(overview)) or "none"
         _print_lines([f"{answering:,} of {len(overview.nodes):,} nodes answer; free spares: {spares}"])
     jobs = _current_jobs(overview)
