@@ -66,10 +66,7 @@ def rm_command(
     cw-snapshot rm 20261130T160742Z-1a2b3c4d
     cw-snapshot rm --owner uid:1234 --dry-run
     """
-    if owner is not None and snapshots:
-        raise UsageError(what="give either --owner or the snapshots to delete")
-    if owner is None and not snapshots:
-        raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
+    _check_selection(owner, snapshots)
     from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.pins import holding_off_pins, list_pins, unpin
 
@@ -106,6 +103,13 @@ def rm_command(
     context.emit(
         "rm", {"deleted": deleted}, lambda: click.echo("\n".join(f"deleted {name}" for name in deleted))
     )
+
+
+def _check_selection(owner: str | None, snapshots: tuple[str, ...]) -> None:
+    if owner is not None and snapshots:
+        raise UsageError(what="give either --owner or the snapshots to delete")
+    if owner is None and not snapshots:
+        raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
 
 
 def _of_owner(repository: Repository, name: str) -> list[SnapshotRef]:

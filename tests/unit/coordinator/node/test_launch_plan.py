@@ -91,9 +91,9 @@ def test_a_step_replaces_what_its_script_was_given_but_not_what_the_script_has_s
     ]
 
 
-def test_the_rules_of_an_older_runner_still_set_the_variables():
+def test_a_step_does_not_inherit_the_host_that_an_old_script_was_given():
     task = task_variables("NCCL_RAS_ENABLE=0", NCCL_HOSTID="cw-slurm-6-0")
-    assert (task["NCCL_RAS_ENABLE"], task["NCCL_HOSTID"]) == ("0", "cw-slurm-7-3")
+    assert (task["NCCL_RAS_ENABLE"], task.get("NCCL_HOSTID")) == ("0", None)
 
 
 @pytest.mark.parametrize(("nodes", "keeps"), [("4", True), ("2", False)])
