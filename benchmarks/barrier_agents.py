@@ -66,7 +66,7 @@ _RESTORE_RESULTS: dict[Phase, dict[str, Any]] = {
         "findings": [],
         "start_findings": [],
         "files": [],
-        "later": {"checkpoints": [], "others": [], "unfinished": [], "has_checkpoints": False},
+        "later": {"checkpoints": [], "others": [], "unfinished": []},
     },
     Phase.PAGES: {"poured_bytes": 0},
     Phase.GO: {"pid": 1, "log_begin": 0},

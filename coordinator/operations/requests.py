@@ -97,11 +97,9 @@ class RestoreRequest:
     """In a cluster, the new incarnation's number is not below this one."""
     ended_by: float | None = None
     """With `replaces`: a time by which that incarnation had ended, in seconds since 1970."""
-    finds_checkpoints: bool = False
-    """Whether to note if the job has checkpoints of its own, for `lost_work.own_failure`."""
     yields_to_checkpoint: bool = False
     """Whether a whole checkpoint that the job has written after the snapshot refuses the restore, with the
-    code of `OwnCheckpointIsNewerError`, before any file is changed. It implies `finds_checkpoints`.
+    code of `OwnCheckpointIsNewerError`, before any file is changed.
     """
 
     @property

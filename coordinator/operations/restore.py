@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import defer_signals
@@ -201,7 +201,6 @@ def _node_requests(
     # A job on nodes keeps the job-wide findings in its own record, not in those of its trees.
     findings = [] if executor.in_cluster else [finding.to_json() for finding in request.findings]
     start: StartChecks = {"findings": findings, "strict": executor.settings.strict_start}
-    otherwise: Literal["find", "ignore"] = "find" if request.finds_checkpoints else "ignore"
 
     node_requests = []
     for tree, node in enumerate(commit.nodes):
@@ -220,7 +219,7 @@ def _node_requests(
                 **records[tree],
                 "start": start,
                 "lost": time_since_snapshot,
-                "checkpoints": "yield" if request.yields_to_checkpoint else otherwise,
+                "yields_to_checkpoint": request.yields_to_checkpoint,
                 "outside": placed.outside[tree] if placed.outside else [],
             },
             files=request.files.for_open_files,
@@ -253,7 +252,7 @@ def _run_phases(
             # on the nodes don't wait long for the coordinator.
             plans = driver.result.results(restore_messages.PLAN)
             later_files.read_plans(plans)
-            if later_files.entries or later_files.has_checkpoints:
+            if later_files.entries:
                 transport.attach_inputs(dict.fromkeys(plans, later_files.node_input()))
         if phase is Phase.GO:
             defer_signals()  # once the job runs, no signal kills it again

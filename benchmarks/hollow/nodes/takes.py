@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from benchmarks.hollow.nodes.patching import no_findings, nothing, returning
+from benchmarks.hollow.nodes.patching import no_findings, nothing
 from benchmarks.hollow.nodes.pids import ROOT_PID
 from benchmarks.hollow.nodes.trees import HollowTree, TreeState, find
 from benchmarks.hollow.scenario import COMMAND, RANKS
@@ -248,7 +248,7 @@ class HollowRestore(TreeBuilder):
         moves = SimpleNamespace(finish=nothing)
         entries = [SimpleNamespace(path="/data/events.1", is_checkpoint=False)]
         return SimpleNamespace(
-            has_own_checkpoint=returning(False),
+            yield_to_checkpoint=nothing,
             put_back=list,
             search=nothing,
             set_aside=no_findings,

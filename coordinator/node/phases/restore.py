@@ -124,7 +124,7 @@ class RestoreParticipant(Participant):
 
         # Sent by the coordinator between the phases.
         self._lease_input: FetchInput | None = None
-        self._later_input: PostSnapshotInput = {"later_entries": "", "has_checkpoints": False}
+        self._later_input: PostSnapshotInput = {"later_entries": ""}
 
         # Set in PLAN.
         self._tree_operation: TreeRestore | None = None
@@ -363,12 +363,7 @@ class RestoreParticipant(Participant):
             )
         self._store.save(record)
         self._saved_record = record
-        lost_work.note(
-            record,
-            self._record["lost"]["seconds"],
-            self._later_input["later_entries"],
-            has_checkpoints=self._later_input["has_checkpoints"],
-        )
+        lost_work.note(record, self._record["lost"]["seconds"], self._later_input["later_entries"])
 
     def _complete(self) -> RestoreCompleteResult:
         """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it

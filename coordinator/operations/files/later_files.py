@@ -91,7 +91,6 @@ class PostSnapshotFilesReview:
         self._checkpoints: list[str] = []
         self.entries: list[str] = []
         """The paths of all files and folders from after the snapshot, checkpoints first."""
-        self.has_checkpoints = False
         self.notes: list[str] = []
 
     def read_plans(self, plans: Mapping[str, RestorePlanResult]) -> None:
@@ -100,7 +99,6 @@ class PostSnapshotFilesReview:
         self._checkpoints = list(dict.fromkeys(path for later in results for path in later["checkpoints"]))
         others = (path for later in results for path in later["others"])
         self.entries = list(dict.fromkeys([*self._checkpoints, *others]))
-        self.has_checkpoints = any(later["has_checkpoints"] for later in results)
         self.notes = []
         if self.entries:
             self.notes.append(
@@ -118,10 +116,7 @@ class PostSnapshotFilesReview:
 
     def node_input(self) -> PostSnapshotInput:
         """Return what the nodes need before they change files, such as the folders of other jobs."""
-        message: PostSnapshotInput = {
-            "later_entries": first_names(self.entries, _MAX_NAMES_SHOWN),
-            "has_checkpoints": self.has_checkpoints,
-        }
+        message: PostSnapshotInput = {"later_entries": first_names(self.entries, _MAX_NAMES_SHOWN)}
         if not (self._sets_aside and self._checkpoints):
             return message
         # If this fails, the message lacks `other_jobs`, and the nodes then move nothing.

@@ -110,7 +110,6 @@ class OwnFailure:
 
     is_repeating_work: bool
     """It has not yet regained the work that it had lost since its snapshot."""
-    has_checkpoints: bool
     would_have_restarted: bool
     """Its scheduler would have started it again without us, after the end from which it was resumed."""
     has_lost_node: bool
@@ -124,4 +123,4 @@ class OwnFailure:
         """
         if self.has_lost_node:  # a rank has only lost its peer, so the snapshot is as good as before
             return False
-        return self.is_repeating_work and self.has_checkpoints and self.would_have_restarted
+        return self.is_repeating_work and self.would_have_restarted

@@ -5,7 +5,7 @@ restore.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, NotRequired, TypedDict, final
+from typing import Any, NotRequired, TypedDict, final
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.caches import CacheLocationsJson
@@ -42,8 +42,6 @@ class PostSnapshotEntries(TypedDict):
     others: list[str]
     unfinished: list[str]
     """Folders that were too large to search."""
-    has_checkpoints: bool
-    """Whether the job has a checkpoint of its own, of any age, if `RestoreRecord.checkpoints` asks."""
 
 
 class RestoreRecord(JobRecordJson):
@@ -53,8 +51,8 @@ class RestoreRecord(JobRecordJson):
 
     start: StartChecks
     lost: TimeSinceSnapshot
-    checkpoints: Literal["ignore", "find", "yield"]
-    """Whether to find the job's own checkpoints, and whether one that is newer refuses the restore."""
+    yields_to_checkpoint: bool
+    """Whether a checkpoint that the job has written after the snapshot refuses the restore."""
     outside: Sequence[Sequence[int]]
     """The local and remote port of each of the tree's TCP connections to a peer outside the job. The restore
     resets these connections.
@@ -63,14 +61,12 @@ class RestoreRecord(JobRecordJson):
 
 @final
 class PostSnapshotInput(TypedDict):
-    """Sent to each participant with the phase SKELETON, if any has found later paths or a checkpoint."""
+    """Sent to each participant with the phase SKELETON, if any has found later paths."""
 
     later_entries: str
     """A text that names those paths, for all trees together."""
     other_jobs: NotRequired[dict[str, JobFolders]]
     """If present, newer checkpoints are to be set aside, except in the folders where these jobs write."""
-    has_checkpoints: bool
-    """Whether any tree has found a checkpoint of the job's own."""
 
 
 @final

@@ -12,7 +12,7 @@ from __future__ import annotations
 import signal
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import NotRequired, TypedDict
+from typing import TypedDict
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -29,10 +29,7 @@ _EXTRA_SECONDS = 10
 seconds, which a launcher needs to exit.
 """
 _STOP_EXIT_CODES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
-_LostWorkJson = TypedDict(
-    "_LostWorkJson",
-    {"version": int, "from": float, "seconds": float, "entries": str, "has_checkpoints": NotRequired[bool]},
-)
+_LostWorkJson = TypedDict("_LostWorkJson", {"version": int, "from": float, "seconds": float, "entries": str})
 
 
 def ended_at(view: JobView) -> float | None:
@@ -53,7 +50,7 @@ def has_just_ended(view: JobView) -> bool:
     return runtime.time() - (ended_at(view) or 0) < timedelta(days=1).total_seconds()
 
 
-def note(record: JobRecord, seconds: float, entries: str, *, has_checkpoints: bool = False) -> None:
+def note(record: JobRecord, seconds: float, entries: str) -> None:
     """Record how many `seconds` of work a restored tree has to repeat.
 
     :param entries: a text that names the files and folders that the job had made after its snapshot.
@@ -64,7 +61,6 @@ def note(record: JobRecord, seconds: float, entries: str, *, has_checkpoints: bo
             "from": runtime.time(),
             "seconds": seconds,
             "entries": entries,
-            "has_checkpoints": has_checkpoints,
         }
         with dropping(OSError):  # no reason to fail a restore
             write_json(Path(record.status).with_name(LOST_WORK), document, durable=False)
@@ -83,15 +79,10 @@ def _unregained(view: JobView) -> _LostWorkJson | None:
 
 
 def own_failure(view: JobView, *, would_have_restarted: bool, has_lost_node: bool) -> OwnFailure:
-    """Return what is known about a tree of this node that has just exited with an error.
-
-    Its restore has looked for the job's checkpoints, if `RestoreRequest.finds_checkpoints` was set. Now the
-    container in which they could be seen may be gone.
-    """
+    """Return what is known about a tree of this node that has just exited with an error."""
     lost_work = _unregained(view)
     return OwnFailure(
         is_repeating_work=lost_work is not None,
-        has_checkpoints=bool(lost_work and lost_work.get("has_checkpoints")),
         would_have_restarted=would_have_restarted,
         has_lost_node=has_lost_node,
     )

@@ -92,7 +92,7 @@ def resume_job(
             commit = repository.read_commit(ref)
             _count_lost_save(order, settings, commit)
             yields = interruption.yields_to_checkpoint(commit, is_fallback=ref != tried[0])
-            request = replace(request, finds_checkpoints=True, yields_to_checkpoint=yields)
+            request = replace(request, yields_to_checkpoint=yields)
         reports.append(restore(request, repository))
         if not order.is_recovery:
             record_resume(settings, repository, reports[0], runtime.monotonic() - began)

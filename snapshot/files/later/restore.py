@@ -72,20 +72,19 @@ class PostSnapshotFiles:
         self.unfinished: list[str] = []
         """Folders that were too large to search."""
 
-    def has_own_checkpoint(self, skipped: Collection[str], *, only_local: bool, yields: bool) -> bool:
-        """Return whether the job has a whole checkpoint that it would load at a start from the top. This
-        changes nothing. The first two parameters are as in :meth:`search`.
+    def yield_to_checkpoint(self, skipped: Collection[str], *, only_local: bool) -> None:
+        """Refuse the restore if a start from the top would load a newer checkpoint. This changes nothing. The
+        parameters are as in :meth:`search`.
 
-        :raises OwnCheckpointIsNewerError: with `yields`, if it has written that after the snapshot.
+        :raises OwnCheckpointIsNewerError: the job has written a whole checkpoint after the snapshot.
         """
         devices = devices_below(self._root, NODE_LOCAL) if only_local else None
         search = OwnCheckpointSearch(self._root, self._users, skipped, devices)
         origins = self.moves.origins()  # a start from the top puts these back
         paths = [*origins, *call_as(self._who, partial(self._own_checkpoint_paths, search))]
         newest = call_as(self._who, partial(newest_whole, paths, origins, self._root))
-        if yields and newest and newest.written > self._snapshot_time:
+        if newest and newest.written > self._snapshot_time:
             raise OwnCheckpointIsNewerError(path=origins.get(newest.path, newest.path))
-        return newest is not None
 
     def _own_checkpoint_paths(self, search: OwnCheckpointSearch) -> list[str]:
         """Return what is named like a checkpoint and may be this job's. The last changed comes first."""

@@ -40,10 +40,8 @@ class LaterEntries:
             request.job, job_folder, request.record.get("command", ()), lost_period["since"]
         )
         self._files = later
-        use = request.record["checkpoints"]
-        has_checkpoints = use != "ignore" and later.has_own_checkpoint(
-            our_paths, only_local=request.tree > 0, yields=use == "yield"
-        )
+        if request.record["yields_to_checkpoint"]:
+            later.yield_to_checkpoint(our_paths, only_local=request.tree > 0)
         if not request.plan_only:
             tree_restore.notes += later.put_back()
         later.search(lost_period["until"], our_paths, only_local=request.tree > 0)
@@ -51,7 +49,6 @@ class LaterEntries:
             "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
             "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
             "unfinished": later.unfinished[:_MOST_REPORTED],
-            "has_checkpoints": has_checkpoints,
         }
 
     def set_aside(self, other_jobs: dict[str, JobFolders]) -> None:

@@ -85,12 +85,11 @@ class _LaterFiles:
         self.entries: list[PostSnapshotEntry] = []
         self.moves = self
 
-    def has_own_checkpoint(self, _skipped: object, *, only_local: bool, yields: bool) -> bool:
+    def yield_to_checkpoint(self, _skipped: object, *, only_local: bool) -> None:
         written = {} if only_local else self._copy.checkpoint_times()
         newest = max(written, key=written.__getitem__, default="")
-        if yields and newest and written[newest] > self._taken_at:
+        if newest and written[newest] > self._taken_at:
             raise OwnCheckpointIsNewerError(path=f"{self._copy.folder}/{newest}")
-        return bool(newest)
 
     def put_back(self) -> list[str]:
         """No seed restores a newer snapshot after an older one, for which alone files would come back."""

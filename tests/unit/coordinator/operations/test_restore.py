@@ -16,9 +16,7 @@ def run_phases(tree: Mock) -> OperationResult:
     executor = Mock()
     executor.open_transport.return_value = LocalTransport("n1", tree)
     placed = RestorePlacement(["n1"], 1, confirm=tree.confirm)
-    return _run_phases(
-        executor, placed, [Mock(phases=RESTORE)], Mock(), Mock(entries=[], has_checkpoints=False)
-    )
+    return _run_phases(executor, placed, [Mock(phases=RESTORE)], Mock(), Mock(entries=[]))
 
 
 def steps_of(tree: Mock) -> list[str]:

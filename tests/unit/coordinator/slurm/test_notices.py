@@ -217,7 +217,7 @@ def resumed(site, monkeypatch):
     site.job = replace(site.job, preempted=0)
     site.has_lost_node = False
     monkeypatch.setattr(on_exit, "tree_store", mock.Mock())
-    monkeypatch.setattr(on_exit.lost_work, "own_failure", lambda _, **facts: OwnFailure(True, True, **facts))
+    monkeypatch.setattr(on_exit.lost_work, "own_failure", lambda _, **facts: OwnFailure(True, **facts))
     monkeypatch.setattr(on_exit, "_has_lost_node", lambda *_: site.has_lost_node)
     return site
 

@@ -76,7 +76,6 @@ class RequeuedStep(RecordedJob):
 
     def _restore(self, request, *_):
         assert self.record.starts["0"].outcome == "restoring"
-        assert request.finds_checkpoints
         self.tried.append(request.snapshot.snapshot)
         if request.yields_to_checkpoint:
             raise RemoteError(error_document(OwnCheckpointIsNewerError(path="/out/last.ckpt")), "n0")

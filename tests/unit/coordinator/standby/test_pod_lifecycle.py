@@ -309,7 +309,7 @@ def test_a_failure_in_repeated_work_starts_the_run_anew_once(
     if is_evicted:
         run.stop("b")
     monkeypatch.setattr(
-        on_ended.lost_work, "own_failure", lambda _, **facts: OwnFailure(is_repeating, True, **facts)
+        on_ended.lost_work, "own_failure", lambda _, **facts: OwnFailure(is_repeating, **facts)
     )
     agent.request.number = status
     assert on_ended._starts_anew(agent, None) == starts_anew

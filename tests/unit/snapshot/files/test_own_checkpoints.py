@@ -52,7 +52,7 @@ def job_in(folder, *arguments, writing=()):
 
 def winner(job):
     try:
-        job.has_own_checkpoint((), only_local=False, yields=True)
+        job.yield_to_checkpoint((), only_local=False)
     except OwnCheckpointIsNewerError as error:
         return error.evidence[0]
     return None
@@ -72,10 +72,9 @@ def winner(job):
 )
 def test_a_checkpoint_wins_once_it_is_rewritten(tmp_path, name, content):
     write(tmp_path, {name: content}, at=TAKEN - 1)
-    assert job_in(tmp_path).has_own_checkpoint((), only_local=False, yields=True)
+    assert winner(job_in(tmp_path)) is None
     write(tmp_path, {name: content})
     assert winner(job_in(tmp_path)) == f"{tmp_path}/{name}".removesuffix("/weights")
-    assert job_in(tmp_path).has_own_checkpoint((), only_local=False, yields=False)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +92,7 @@ def test_a_checkpoint_wins_once_it_is_rewritten(tmp_path, name, content):
 )
 def test_logs_and_half_written_files_are_no_checkpoints(tmp_path, files):
     write(tmp_path, files)
-    assert not job_in(tmp_path).has_own_checkpoint((), only_local=False, yields=True)
+    assert winner(job_in(tmp_path)) is None
 
 
 @pytest.mark.parametrize("part", [{"step-2/a.bin": WEIGHTS}, {"step-2/a.bin": b"w", "step-2/a.json": b"{}"}])
