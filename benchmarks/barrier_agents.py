@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.protocol.messages.take import PredictionJson
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
+from cw_snapshot.snapshot.files.changes.rule import no_changes
 
 _TAKE_RESULTS: dict[Phase, dict[str, Any]] = {
     Phase.OPEN: {
@@ -67,6 +68,7 @@ _RESTORE_RESULTS: dict[Phase, dict[str, Any]] = {
         "start_findings": [],
         "files": [],
         "later": {"checkpoints": [], "others": [], "unfinished": []},
+        "changes": no_changes(),
     },
     Phase.PAGES: {"poured_bytes": 0},
     Phase.GO: {"pid": 1, "log_begin": 0},

@@ -389,6 +389,45 @@ class TuningJson(TypedDict):
     processes: list[ProcessTuningJson]
 
 
+# -- the footprint ------------------------------------------------------------------
+
+
+class ListedFolderJson(TypedDict):
+    """One folder in which the job may write, as it was in the pause."""
+
+    path: _Path
+    entries: Annotated[str, matching(r"(?:[^/\0]+/-?\d{1,20}/-?\d{1,30}/)*+")]
+    """What is not harmless in it, as `footprint.pack` writes it."""
+    identity: NotRequired[_Text]
+    """Only on a node's own disk: see `FolderListing.identity`."""
+    data_sets: NotRequired[dict[str, _Text]]
+    only: NotRequired[list[Annotated[str, matching(r"[^/\0]{1,255}")]]]
+    """If present, only these names were looked for."""
+
+
+class FootprintJson(TypedDict):
+    """Where a tree may write, and what was there (snapshot/files/changes)."""
+
+    began_ns: Count
+    may_write_later: bool
+    """Whether the job went on after the take, or ran its handler."""
+    tops: list[_Path]
+    """With the next two, the arguments of `HarmlessFiles`."""
+    declared: list[_Text]
+    home: _Text
+    named: list[_Path]
+    """The folders in its arguments and variables."""
+    places: list[_Path]
+    """The folders in which it is known to write. That could not be decided of those in `perhaps`."""
+    perhaps: list[_Path]
+    folders: list[ListedFolderJson]
+    digests: dict[str, _Text]
+    needed: list[_Path]
+    """The job's folders on the node's own disks that were too large to list."""
+    unfinished: list[_Path]
+    """The folders that had just changed, and could not be listed."""
+
+
 # -- the whole ----------------------------------------------------------------------
 
 
@@ -423,6 +462,7 @@ class MetadataParts(TypedDict, total=False):
     """By path, the access(2) bits that the job needs for its folders, FIFOs and devices."""
     kernel_files: list[KernelFileJson]
     path_variables: dict[str, str]
+    footprint: FootprintJson
 
     container: TreeContainerJson
     changes: Any

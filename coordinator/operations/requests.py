@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
+from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.format.commit import SnapshotRef
@@ -71,7 +72,7 @@ class RestoreRequest:
     """The options of `cw-snapshot restore`."""
 
     snapshot: SnapshotRef
-    files: FilePolicy = FilePolicy.REFUSE
+    files: FilePolicy = FilePolicy.CHECK
     redirect_to: Path | None = None
     assume_dead: Sequence[str] = ()
     into: Sequence[TargetContainer] = ()
@@ -96,7 +97,19 @@ class RestoreRequest:
     least_incarnation: int = 0
     """In a cluster, the new incarnation's number is not below this one."""
     ended_by: float | None = None
-    """With `replaces`: a time by which that incarnation had ended, in seconds since 1970."""
+    """A time by which the job had ended, in seconds since 1970, if the caller knows one. Otherwise the job's
+    record says, unless `replaces` is set.
+    """
+    restarted_at: float | None = None
+    """When a scheduler first started the job's script or init containers again after that end; None if none
+    has. What changes from then on is not excused as its owner's edit.
+    """
+    logs: Sequence[str] = ()
+    """The files to which the scheduler writes the job's output."""
+    other_jobs: Mapping[str, JobFolders] = field(default_factory=dict)
+    """The owner's other jobs that only the scheduler knows, by their ids."""
+    keeps_checkpoints: bool = False
+    """Whether the default of `files` leaves the job's later checkpoints where they are."""
     yields_to_checkpoint: bool = False
     """Whether a whole checkpoint that the job has written after the snapshot refuses the restore, with the
     code of `OwnCheckpointIsNewerError`, before any file is changed.

@@ -3,7 +3,7 @@
 The executor chooses the nodes and addresses. All trees then go through these phases together
 (docs/internals/take-and-restore.md):
 
-- PLAN checks the node and the job's files. A dry run ends here.
+- PLAN checks the node and the job's files, and we decide about those that have changed. A dry run ends here.
 - FETCH gets criu's images, and is the first phase that changes files.
 - SKELETON rebuilds the processes, and PAGES fills their memory.
 - GO resumes them, and COMPLETE makes the restore final.
@@ -14,16 +14,18 @@ would make future takes of the restored job fail.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.operations.containers import check_targets, container_fields
 from cw_snapshot.coordinator.operations.executor import Executor, ProgressSink, RestorePlacement
+from cw_snapshot.coordinator.operations.files.changed_files import check_changes
 from cw_snapshot.coordinator.operations.files.later_files import PostSnapshotFilesReview, lost_time
+from cw_snapshot.coordinator.operations.files.other_jobs import OtherJobs
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.operations.reports import RestoreReport
@@ -130,15 +132,21 @@ def _attempt(
     with executor.session("restore", commit.job, details, progress):
         time_since_snapshot = lost_time(request, commit, executor.store, in_cluster=executor.in_cluster)
         report.redone_seconds = time_since_snapshot["seconds"]
-        later_files = PostSnapshotFilesReview(
-            request.files, commit, time_since_snapshot, executor.store, repository
+        other_jobs = OtherJobs(
+            commit, time_since_snapshot["since"], executor.store, repository, request.other_jobs
         )
+        later_files = PostSnapshotFilesReview(request, other_jobs)
+
+        def check_files(done: OperationResult) -> None:
+            changes = [plan["changes"] for plan in done.results(restore_messages.PLAN).values()]
+            report.notes += check_changes(changes, request.files, other_jobs)
+
         try:
             with executor.place_restore(request, commit, repository) as placed:
                 node_requests = _node_requests(
                     request, commit, placed, executor, time_since_snapshot, plan_only=plan_only
                 )
-                done = _run_phases(executor, placed, node_requests, repository, later_files)
+                done = _run_phases(executor, placed, node_requests, repository, later_files, check_files)
                 attempt.conducted = done
                 if plan_only:
                     later_files.read_plans(done.results(restore_messages.PLAN))
@@ -146,6 +154,8 @@ def _attempt(
                 report.notes += later_files.notes
                 _fill_report(placed, done, report)
                 executor.raise_restore_failure(commit.job, done, placed)
+                if plan_only:
+                    check_files(done)
                 _keep_start_findings(request, executor, report)
             if not plan_only:
                 report.notes += executor.set_up_mirror(commit.job)
@@ -219,6 +229,7 @@ def _node_requests(
                 **records[tree],
                 "start": start,
                 "lost": time_since_snapshot,
+                "logs": list(request.logs),
                 "yields_to_checkpoint": request.yields_to_checkpoint,
                 "outside": placed.outside[tree] if placed.outside else [],
             },
@@ -239,6 +250,7 @@ def _run_phases(
     node_requests: Sequence[NodeRestoreRequest],
     repository: Repository,
     later_files: PostSnapshotFilesReview,
+    check_files: Callable[[OperationResult], None],
 ) -> OperationResult:
     def before_phase(phase: Phase) -> None:
         executor.before_phase(phase)
@@ -247,6 +259,7 @@ def _run_phases(
                 executor.check_holds()  # raises if another job may have got one of our spares
         if phase is Phase.FETCH:
             placed.confirm()  # raises if the job turns out to run elsewhere
+            check_files(driver.result)
         if phase is Phase.SKELETON:
             # `node_input` may list all other jobs, which is slow. It is done now, because from the next phase
             # on the nodes don't wait long for the coordinator.
@@ -284,7 +297,8 @@ def _restored_tree(done: OperationResult, participant: str) -> RestoredTree:
     tree: RestoredTree = {}
     plan = done.results(restore_messages.PLAN).get(participant)
     if plan:
-        tree = {**tree, **plan}
+        # The changes have been decided on, and may be many.
+        tree = cast(RestoredTree, {name: facts for name, facts in plan.items() if name != "changes"})
     pages = done.results(restore_messages.PAGES).get(participant)
     if pages:
         tree = {**tree, **pages}

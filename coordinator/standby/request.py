@@ -26,7 +26,7 @@ native/standby/standby.h.
 _HEAD = re.compile(r"1 (begin|adopt|notice|ended) ([0-9]{1,7})")
 _RANKS = ("NODE_RANK", "JOB_COMPLETION_INDEX", "SLURM_NODEID")
 _MAX_TREES = 4096
-_POLICIES = ("rewind", "set-aside", "keep", "refuse")
+_POLICIES = ("check", "rewind", "set-aside", "keep", "refuse")
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     options = dict(fields)
 
     trees = _number("--nnodes", options.get("nnodes", "1"), 1, _MAX_TREES)
-    files = options.get("files", "rewind")
+    files = options.get("files", "check")
     if files not in _POLICIES:
         raise UsageError(what=f"--files takes {', '.join(_POLICIES)}; not {files!r}")
 

@@ -140,6 +140,8 @@ class _NextIncarnation:
             from cw_snapshot.coordinator.standby.waiting.stay import prepare_replay
 
             replay = prepare_replay(caller, repository.read_commit(request.snapshot), gathered.nodes)
+            # A replay can skip a step that saved a checkpoint only if those files are still there.
+            request = replace(request, keeps_checkpoints=replay is not None)
 
         if caller.alone:
             with _leased_start(caller, _single_container(caller), gathered.silent), self._assuming_dead():
@@ -252,7 +254,8 @@ def _resume_wrapped_pods(
         has_lost_steps = is_rollback and not interruption.last_end.is_saved
         bring_back = partial(incarnation.restore, is_rollback=has_lost_steps)
         outcome = _resume(caller, silent, bring_back, interruption)
-        if outcome.objection and outcome.objection.cause is OutcomeCause.OWN_CHECKPOINT:
+        is_final = (OutcomeCause.OWN_CHECKPOINT, OutcomeCause.FILES_CHANGED)
+        if outcome.objection and outcome.objection.cause in is_final:
             start_anew(caller, outcome.objection)
         if not outcome.snapshot:
             raise RunNotResumedError(job=caller.job, why=outcome.why)

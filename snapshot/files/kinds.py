@@ -50,7 +50,7 @@ _STDOUT_SUFFIX = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
 """Matches the file name suffixes, such as `.out`, for which a file that receives the job's stdout or stderr
 counts as a log, and not as a data file.
 """
-_LOG = re.compile(r"(^|[._-])(log|stdout|stderr)(\.txt|\.\d+)?$|\.err$|\.tfevents\.", re.IGNORECASE)
+LOG_NAME = re.compile(r"(^|[._-])(log|stdout|stderr)(\.txt|\.\d+)?$|\.err$|\.tfevents\.", re.IGNORECASE)
 
 
 class FileKind(Enum):
@@ -95,7 +95,7 @@ def _is_log(record: FileRecord, outputs: Collection[str]) -> bool:
         return True
     # A file that is named like a log is none if the job may read it back.
     reads_back = record.flags & O_ACCMODE == os.O_RDWR and not record.append and not is_output
-    return bool(_LOG.search(path.name)) and not reads_back
+    return bool(LOG_NAME.search(path.name)) and not reads_back
 
 
 def kind_of(

@@ -21,6 +21,9 @@ from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.access.opened_files import OpenedFiles
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.changes import footprint
+from cw_snapshot.snapshot.files.changes.report import RestartSetting, tree_changes
+from cw_snapshot.snapshot.files.changes.rule import FilesChangedError, JobGap, TreeFileChanges
 from cw_snapshot.snapshot.files.container.arrived_streams import ArrivedStreams
 from cw_snapshot.snapshot.files.container.changes_format import KEY
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
@@ -47,6 +50,12 @@ if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 
+def _refuse_changed_results(decisions: Iterable[FileDecision]) -> None:
+    lines = {f"{decision.record.path}: {decision.why}" for decision in decisions if decision.rules_out_older}
+    if lines:
+        raise FilesChangedError(evidence=sorted(lines))
+
+
 class RestoredFiles:
     """Plans and makes the changes to files and folders that one tree needs before criu can restore it. Call
     the methods in the order they are defined.
@@ -55,11 +64,18 @@ class RestoredFiles:
     :param builds: where agents register the folders that they share with containers, each with a build of our
         preloaded libraries.
     :param library_copies: the snapshot's copies of the job's libraries. A migration's two dumps share them.
+    :param setting: what has happened since the snapshot; None if nothing is known of that.
     """
 
     def __init__(
-        self, metadata: TreeMetadata, access: OwnerAccess, builds: Path | None, library_copies: LibraryCopies
+        self,
+        metadata: TreeMetadata,
+        access: OwnerAccess,
+        builds: Path | None,
+        library_copies: LibraryCopies,
+        setting: RestartSetting | None = None,
     ) -> None:
+        self._setting = setting or RestartSetting(JobGap(snapshot_at=0))
         self._library_copies = library_copies
         self._access = access
         root = access.root
@@ -122,8 +138,8 @@ class RestoredFiles:
 
     def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[FileDecision]:
         """Decide for each file and folder of the job whether the restore uses it as it is, recreates or
-        repairs it, and return the decisions. Nothing is changed. Raises `FilesDifferError` if one of them
-        prevents the restore.
+        repairs it, and return the decisions. Nothing is changed. Raises `FilesDifferError` or
+        `FilesChangedError` if one of them prevents the restore.
 
         :param redirect_to: the folder for the job's copies under `--files redirect`.
         :param own_log: the path of the job's log on this node.
@@ -131,12 +147,20 @@ class RestoredFiles:
         self._redirect_to = redirect_to
         records = self.plan_container(policy)
         decisions = self.complete_decisions(self._decide(records, policy, own_log))
+        _refuse_changed_results(decisions)
         refuse_if_needed(decisions)
         return decisions
+
+    def changes(self) -> TreeFileChanges:
+        """After :meth:`plan` or :meth:`lasting_refusals`, return what has changed in the job's folders."""
+        decisions = [*self.decisions, *self.place_decisions, *self.closed.decisions]
+        supplied = self._container_writes.volumes.supplied if self._container_writes else ()
+        return tree_changes(self._metadata, self._access, self._setting, decisions, supplied)
 
     def _decide(
         self, records: Sequence[FileRecord], policy: FilePolicy, own_log: str, *, job_runs: bool = False
     ) -> list[FileDecision]:
+        harmless = footprint.harmless_files(self._metadata.get(footprint.KEY))
         return decide_all(
             records,
             policy,
@@ -146,6 +170,8 @@ class RestoredFiles:
             root=self._root,
             locked=self._metadata.get(locked_files.KEY),
             job_runs=job_runs,
+            is_harmless=lambda path: path in self._setting.logs or harmless.has_file(path),
+            ended_at=self._setting.gap.ended_at,
         )
 
     def lasting_refusals(self, policy: FilePolicy, own_log: str) -> list[str]:
@@ -161,6 +187,9 @@ class RestoredFiles:
         folders = self._access.refuse_denied(folders, only_changes=True)
         files = self._access.refuse_denied(files)
         folders = self.closed.without_unneeded(folders, self.places, records)
+        self.decisions = files
+        self.place_decisions = folders
+        self.closed.plan(folders)
         refusals = [decision for decision in files + folders if decision.act is FileAction.REFUSE]
         return sorted({f"{decision.record.path}: {decision.why}" for decision in refusals})
 
@@ -170,7 +199,9 @@ class RestoredFiles:
         """
         # The metadata has `KEY` if the snapshot stores what the old container had written.
         if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
-            self._container_writes = RestoredChanges(self._metadata, self._root, policy)
+            # Nobody else writes a container's own files.
+            own_policy = FilePolicy.REWIND if policy is FilePolicy.CHECK else policy
+            self._container_writes = RestoredChanges(self._metadata, self._root, own_policy)
             self.findings = self._container_writes.plan()
             self._access.carried = self._container_writes.held
         records = list(self.records)

@@ -38,6 +38,8 @@ from cw_snapshot.snapshot.criu.options import restore_options
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.access.access_modes import given_streams_in_metadata
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.changes.report import RestartSetting
+from cw_snapshot.snapshot.files.changes.rule import TreeFileChanges
 from cw_snapshot.snapshot.files.descriptors import folder_positions, locks, needs, node_findings, posix_locks
 from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.files.later.restore import PostSnapshotFiles
@@ -106,6 +108,7 @@ class TreeRestore:
         None for this process's.
     :param table: in a migration, the name of the nftables table that drops the job's TCP packets, which must
         outlive criu. Empty in a plain restore.
+    :param setting: what has happened since the snapshot, for the comparison of the job's files.
 
     `name`, `log`, `status` and `limits` may be left out if only :meth:`plan` is called.
     """
@@ -131,8 +134,10 @@ class TreeRestore:
         builds: Path | None = None,
         caller: int = 0,
         inherited: InheritedSettings | None = DEFAULT_SETTINGS,
+        setting: RestartSetting | None = None,
     ) -> None:
         # The caller's choices.
+        self._setting = setting
         self._criu = criu
         self._name = name
         self._number = number
@@ -189,7 +194,7 @@ class TreeRestore:
 
     def _load_metadata(self, metadata: TreeMetadata) -> None:
         self._metadata = metadata
-        self._files = RestoredFiles(metadata, self._access, self._builds, self._library_copies)
+        self._files = RestoredFiles(metadata, self._access, self._builds, self._library_copies, self._setting)
         self._kernel = RestoredKernelFiles(metadata, self._target.root, self.owner, trust=self._trust)
         """The files of /proc and /sys that the job has open."""
         self.tuning = RestoredTuning(metadata, self._affinity_pid)
@@ -263,6 +268,10 @@ class TreeRestore:
             self._target.plan_needs_trust(self._metadata, self._files.created_files, self.owner)
         )
         return findings + self.tuning.findings + self._files.findings, decisions
+
+    def file_changes(self) -> TreeFileChanges:
+        """After :meth:`plan`, return what has changed in the job's folders. The caller decides about that."""
+        return self._files.changes()
 
     def _check_folder_positions(self) -> list[Finding]:
         """Refuse a folder that the job would list wrongly, and return the warnings about others."""

@@ -11,6 +11,7 @@ not preflight, say which files are open or mapped. The steps are (docs/internals
     right after it     capture             read files through descriptors from the pause, sample those that
                                            the job only extends, and hash those that it writes in place
                        capture_temporary   copy the temporary files that the job has closed
+                       record_footprint    list the folders in which the job may write
                        copy_libraries      open the mapped libraries and small inputs, for storing
     after the pages    complete            hash all other files
 
@@ -37,6 +38,9 @@ from cw_snapshot.snapshot.criu.images import files_mapped_for_writing
 from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.access import access_modes
+from cw_snapshot.snapshot.files.changes import footprint
+from cw_snapshot.snapshot.files.changes.take import FootprintScope, TakenFootprint
+from cw_snapshot.snapshot.files.changes.tops import JobPaths, job_paths
 from cw_snapshot.snapshot.files.container import standby_libraries
 from cw_snapshot.snapshot.files.container.areas import is_unchanged_job, is_wrapped_pod
 from cw_snapshot.snapshot.files.container.changes_take import ChangesNotCarriedError, TakenChanges
@@ -54,7 +58,7 @@ from cw_snapshot.snapshot.files.restore.comparison import outputs_of
 from cw_snapshot.snapshot.files.special import deleted_links
 from cw_snapshot.snapshot.files.take import file_capture, own_inputs, required_paths, whole_digests
 from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest, FileStore, JobWriters
-from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget
+from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget, writable_files
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.temporary.listing import MOST_ENTRIES
 from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY, environment_of
@@ -96,6 +100,7 @@ class TakenFiles:
         for a migration: its job does not run on here, so we need not detect later writes to those files.
     :param has_handler: the tree's root process handles SIGTERM.
     :param at_rest: the files that have been streamed so far.
+    :param scope: where to look for the job's footprint; None to record none, as in a migration.
     """
 
     def __init__(
@@ -106,8 +111,10 @@ class TakenFiles:
         carry_size: int | None = None,
         has_handler: bool = False,
         at_rest: FilesAtRest | None = None,
+        scope: FootprintScope | None = None,
     ) -> None:
         self._root = root
+        self._scope = scope
         self._at_rest = at_rest or FilesAtRest()
         self._writers = JobWriters(time.time_ns())
         self._goes_on = goes_on
@@ -129,6 +136,7 @@ class TakenFiles:
         self._inputs: OwnInputs | None = None
         """Chooses the inputs that are carried; None in a migration."""
         self._temporary: TemporaryFiles | None = None
+        self.footprint: TakenFootprint | None = None
         self._library_copies = TakenLibraries()
         self._container_writes = (
             TakenChanges(root, self._at_rest) if isinstance(root, ContainerRoot) else None
@@ -141,6 +149,9 @@ class TakenFiles:
         self._mapped_paths: set[str] = set()
         """The paths that preflight has seen mapped."""
         self._path_variables: dict[str, str] = {}
+        self._written_paths: list[str] = []
+        """The paths that preflight has seen open or mapped for writing."""
+        self._job_paths: JobPaths | None = None
 
         # Found in the pause.
         self._stopped_at = 0.0
@@ -160,6 +171,7 @@ class TakenFiles:
         self._standby_libraries: MetadataParts = {}
         """The metadata about our own libraries that a container's job has loaded from beside cw-standby."""
         self._locked_paths: list[str] = []
+        self._footprint_metadata: MetadataParts = {}
         self._access_modes: dict[str, int] = {}
         self.records: list[file_records.FileRecord] = []
         self.places: list[required_paths.RequiredPath] = []
@@ -173,6 +185,7 @@ class TakenFiles:
         """
         self._used_paths = {name for process in processes for name in process.files}
         self._mapped_paths = {mapping.name for process in processes for mapping in process.mappings}
+        self._written_paths = [record.path for process in processes for record in writable_files(process)]
         self._writers = JobWriters.of(processes, self._root, self._writers.listed_ns)
         if not self._container_writes:
             return []
@@ -240,6 +253,14 @@ class TakenFiles:
             self._inputs = OwnInputs(job.uid, job.began, copy_budget(own_inputs.TAKE_BYTES))
         self.survey(job, tree).prefetch()
         self._require_whole_shared_memory()
+        if self._scope:
+            pids = [member.pid for member in tree.living]
+            self._job_paths = job_paths(pids, self._path_variables, self._written_paths)
+            self.footprint = TakenFootprint(
+                self._scope, self.temporary.access, job.began, self.temporary.stores
+            )
+            if self._goes_on:
+                self.footprint.list_before_pause(self._job_paths)
         self._large_files.prefetch()
         if self._write_protects:
             self._large_files.write_protect(mapped)
@@ -339,6 +360,19 @@ class TakenFiles:
         ]
         return streams
 
+    def record_footprint(self, pids: Collection[int]) -> None:
+        """List the folders in which the job may write. `pids` is as in :meth:`capture_temporary`."""
+        if self.footprint is None or self._job_paths is None:
+            return
+        written = [record.path for record in self._captured.records if record.writable]
+        recorded = self.footprint.record(
+            replace(self._job_paths, written=[*written, *self._locked_paths]),
+            pids,
+            self._stopped_at if self._goes_on else None,
+            may_write_later=self._may_write_later,
+        )
+        self._footprint_metadata = {footprint.KEY: recorded}
+
     def copy_libraries(
         self, images: Path, job: RootProcessInfo, members: Iterable[TreeProcess], budget: int
     ) -> dict[str, LibrarySource]:
@@ -414,6 +448,7 @@ class TakenFiles:
             own_inputs.FOLDERS_KEY: [place.to_json() for place in self._input_folders],
             STOPPED_KEY: int(self._stopped_at * 1000),
             VARIABLES_KEY: self._path_variables,
+            **self._footprint_metadata,
         }
 
     def close(self) -> None:

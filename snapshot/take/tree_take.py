@@ -34,6 +34,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.containers.namespaces import root_of
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.files.changes.take import FootprintScope
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.descriptors import image_findings, needs
 from cw_snapshot.snapshot.files.libraries.budget import BUDGET
@@ -102,6 +103,7 @@ class TreeTake:
     :param carry_size: how many bytes of large files that the job writes may be copied into the snapshot.
     :param library_bytes: the budget for copies of mapped libraries.
     :param at_rest: the files that an earlier examination of the tree has streamed for this take.
+    :param scope: where to look for the job's footprint; None to record none.
     """
 
     _drain_for = "take"
@@ -121,6 +123,7 @@ class TreeTake:
         carry_size: int | None = None,
         library_bytes: int = BUDGET,
         at_rest: FilesAtRest | None = None,
+        scope: FootprintScope | None = None,
     ) -> None:
         self.tree = tree
         self._library_bytes = library_bytes
@@ -149,7 +152,12 @@ class TreeTake:
         goes_on = limits.pause is not None
         has_handler = not goes_on and procfs.catches(tree.root.pid, signal.SIGTERM)
         self._files = TakenFiles(
-            self._root_dir, goes_on=goes_on, carry_size=carry_size, has_handler=has_handler, at_rest=at_rest
+            self._root_dir,
+            goes_on=goes_on,
+            carry_size=carry_size,
+            has_handler=has_handler,
+            at_rest=at_rest,
+            scope=scope,
         )
         self._tuning = TuningCapture()
 
@@ -497,7 +505,9 @@ class TreeTake:
         # up a file, and forgotten its name.
         shadows = self._pages.pids if self._pages else {}
         memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
-        return self._files.capture_temporary(self._images, memory_pids, in_pause=in_pause)
+        streams = self._files.capture_temporary(self._images, memory_pids, in_pause=in_pause)
+        self._files.record_footprint(memory_pids)
+        return streams
 
     def dumped_sockets(self) -> list[SocketEndsJson]:
         """Return the sockets that the tree's metadata will list. Call it after the pause."""

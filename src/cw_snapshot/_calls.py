@@ -80,7 +80,7 @@ def restore(
 
     :param snapshot: an id or a unique prefix of one, a name, or a job (`JOB` or `latest:JOB`).
     :param nodes: restore on these nodes of the cluster; None for this machine.
-    :param files: what to do with writable files that have changed; None refuses the restore.
+    :param files: overrides the check of the files that have changed since the snapshot, as `--files` does.
     :param redirect_to: instead of `files`, give the job copies in this folder.
     :param assume_dead: unreachable nodes on which the job is known not to run.
     :raises CwError: the restore was refused or has failed.

@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.node import topics, worker
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables
 from cw_snapshot.coordinator.records.operations.recording import Operation
+from cw_snapshot.snapshot.files.changes.rule import no_changes
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.preflight.prediction.predict import Calibration
 from cw_snapshot.storage.backends import layout
@@ -144,9 +145,11 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.node.phases.cleanup:recover_dead_operations": no_findings,
         "coordinator.node.jobs.start_checks:on_node": no_findings,
         "coordinator.node.jobs.start_checks:of_restore": no_findings,
-        "coordinator.node.jobs.file_check:answer": returning({"refused": []}),
+        "coordinator.node.jobs.file_check:answer": returning({"refused": [], "changes": no_changes()}),
         "coordinator.node.jobs.watcher_start:start_watcher": nothing,
-        "coordinator.node.checks.stored_files:answer": returning({"refused": [], "needs_metadata": False}),
+        "coordinator.node.checks.stored_files:answer": returning(
+            {"refused": [], "changes": no_changes(), "needs_metadata": False}
+        ),
         "coordinator.node.jobs.set_aside:put_back": no_findings,
         "coordinator.node.lease_guard_start:LeaseGuardProcess": leases.HollowGuard,
         "coordinator.node.lease_guard_start:lease_of": lambda _, record: trees.find(record.root_pid).lease,

@@ -16,6 +16,7 @@ from benchmarks.hollow.nodes.patching import no_findings, nothing
 from benchmarks.hollow.nodes.pids import ROOT_PID
 from benchmarks.hollow.nodes.trees import HollowTree, TreeState, find
 from benchmarks.hollow.scenario import COMMAND, RANKS
+from cw_snapshot.snapshot.files.changes.rule import TreeFileChanges, no_changes
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.findings import Finding
@@ -243,6 +244,9 @@ class HollowRestore(TreeBuilder):
 
     def plan(self, *_: object) -> tuple[list[Finding], list[object]]:
         return [], [FileDecision(_LOG, FileAction.APPEND, "the job appends to it")]
+
+    def file_changes(self) -> TreeFileChanges:
+        return no_changes()
 
     def later_files(self, *_: object) -> SimpleNamespace:
         moves = SimpleNamespace(finish=nothing)

@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.protocol.messages.restore import (
     with_metadata,
 )
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.changes.rule import no_changes
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import TreeMetadata
@@ -38,9 +39,9 @@ def answer(node: str, settings: Settings, question: StoredFilesQuestion) -> Stor
         metadata.check_returncode()
     except (subprocess.SubprocessError, OSError) as error:
         _log.info("the metadata of tree %d can't be read here: %s", question["tree"], error)
-        return {"refused": [], "needs_metadata": True}
+        return {"refused": [], "changes": no_changes(), "needs_metadata": True}
     file_answer = file_check.answer(node, settings, with_metadata(question, json.loads(metadata.stdout)))
-    return {"refused": file_answer["refused"], "needs_metadata": False}
+    return {**file_answer, "needs_metadata": False}
 
 
 def _read_metadata(question: StoredFilesQuestion) -> TreeMetadata:

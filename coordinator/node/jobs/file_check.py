@@ -11,6 +11,9 @@ from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
 from cw_snapshot.snapshot.containers.namespaces import root_of
 from cw_snapshot.snapshot.files.access.access_modes import given_streams_in_metadata
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.changes.report import RestartSetting
+from cw_snapshot.snapshot.files.changes.rule import JobGap, no_changes
+from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY
 from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.images.metadata.privileges import owner_of
@@ -40,7 +43,7 @@ def answer(_node: str, settings: Settings, question: FileCheckQuestion) -> FileC
         pid = question["standby"] or store.running(question["job"]).root_pid
         container = lookup.of_pid(pid)
         if container is None:
-            return {"refused": []}
+            return {"refused": [], "changes": no_changes()}
         root = root_of(pid, container)
     given_streams = given_streams_in_metadata(metadata, by_pid=False)
     log = question["log"]
@@ -48,10 +51,11 @@ def answer(_node: str, settings: Settings, question: FileCheckQuestion) -> FileC
         root, owner_of(metadata, question["user"]), given_streams, Path(log), trust=question["trust"]
     )
     copies = LibraryCopies(store.folder(question["job"]))
-    files = RestoredFiles(metadata, access, builds_registry(settings.state_dir), copies)
+    setting = RestartSetting(JobGap(metadata.get(STOPPED_KEY, 0) / 1000))
+    files = RestoredFiles(metadata, access, builds_registry(settings.state_dir), copies, setting)
     refused: list[str] = []
     for policy in question["files"]:
         refused = files.lasting_refusals(FilePolicy(policy), log)
         if not refused:
             break
-    return {"refused": refused[:_MOST_LINES]}
+    return {"refused": refused[:_MOST_LINES], "changes": files.changes()}

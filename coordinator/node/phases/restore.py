@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
+from cw_snapshot.coordinator.node.phases.file_scope import restart_setting
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.phases.restoring.addresses import (
     check_translation,
@@ -61,6 +62,7 @@ from cw_snapshot.snapshot.containers.mount_checks import UNUSED_VOLUME_CODE
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.restore.decision_json import FileDecisionJson
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.gpu.nccl.control import NcclFailedError, NcclRanks, describe_statuses
 from cw_snapshot.snapshot.images.metadata.privileges import uids_of
 from cw_snapshot.snapshot.kernel import procfs
@@ -188,6 +190,7 @@ class RestoreParticipant(Participant):
         elif caller_context.identity:  # the caller's process is not known here
             inherited = DEFAULT_SETTINGS
 
+        variables = environment_of(request.into.pid) if request.into else os.environ
         restore_class = restore_class_for(
             caller_context.ordinary_uid(), as_tree_metadata(reader.metadata), groups
         )
@@ -209,6 +212,7 @@ class RestoreParticipant(Participant):
             caller=caller.pid if caller else 0,
             inherited=inherited,
             addresses=AddressMap(addresses.own, addresses.peers, addresses.endpoints) if addresses else None,
+            setting=restart_setting(self._record["lost"], self._record["logs"], variables),
         )
 
     def _planned_paths(self) -> tuple[Path, Path]:
@@ -262,6 +266,7 @@ class RestoreParticipant(Participant):
             "start_findings": self._start_findings,
             "files": _changes_to_report(decisions),
             "later": later,
+            "changes": tree_restore.file_changes(),
         }
 
     def _fetch(self) -> None:

@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.jobs import pod_refusals, slurm_refusals
 from cw_snapshot.coordinator.node.mirror.ranks import detach_ranks, kept_detached
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.node.phases.file_scope import footprint_scope
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.coordinator.node.phases.take_errors import (
@@ -71,6 +72,7 @@ from cw_snapshot.snapshot.containers import preflight_checks
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
@@ -204,6 +206,7 @@ class TakeParticipant(Participant):
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
             at_rest=self._at_rest,
+            scope=footprint_scope(self._settings, request.tree, environment_of(self._root)),
         )
         findings = self._filter_findings(tree_take, tree_take.preflight(size))
         # For a trusted owner, the administrator has accepted that the container could trace criu.

@@ -3,23 +3,22 @@
 The restored job repeats that work, and may fail at a checkpoint that exists already. The coordinator tells
 the nodes from when to when the job ran on, and reports the files that they find from that time.
 
-With `--files set-aside`, the nodes move such checkpoints away. Another job may have written them, so the
+By default, the nodes move such checkpoints away. Another job may have written them, so the
 nodes first need the folders of the owner's other jobs (docs/internals/job-files.md).
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping
 from datetime import datetime
-from functools import partial
 
 from cw_snapshot._text import first_names
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.operations.files.other_jobs import folders_of_others
+from cw_snapshot.coordinator.operations.files.other_jobs import OtherJobs, OtherJobsUnknownError
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
-from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.restore import (
     PostSnapshotInput,
     RestorePlanResult,
@@ -31,7 +30,6 @@ from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.coordinator.records.jobs.lost_work import ended_at
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
-from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 _log = logging.getLogger(__name__)
@@ -51,7 +49,7 @@ def lost_time(
     since = paused_at + (take.get("pause_seconds") or 0)
 
     last_record: JobRecord | ClusterJob | None = request.replaces
-    end = request.ended_by
+    end = None
     with dropping(CwError, OSError):  # this machine does not know the job
         if not in_cluster:
             view = store.find(commit.job)
@@ -65,6 +63,7 @@ def lost_time(
     # has ended by now.
     is_current = last_record is not None and last_record.incarnation >= commit.incarnation
     until = end if end and is_current else runtime.time()
+    until = min(request.ended_by or until, request.restarted_at or math.inf)
 
     # The work that is lost began when the job last went on from the snapshot's state.
     worked_from = since
@@ -72,22 +71,17 @@ def lost_time(
         worked_from = datetime.fromisoformat(last_record.started).timestamp()
     elif take.get("pause_seconds") is None:  # `take --stop`
         worked_from = until
-    return {"since": since, "until": until, "seconds": max(0.0, until - worked_from)}
+    seconds = max(0.0, until - worked_from)
+    return {"since": since, "until": until, "seconds": seconds, "restarted_at": request.restarted_at}
 
 
 class PostSnapshotFilesReview:
     """Collects what the trees' plans have found, and decides whether they may set checkpoints aside."""
 
-    def __init__(
-        self,
-        files: FilePolicy,
-        commit: Commit,
-        lost: TimeSinceSnapshot,
-        store: JobRecords,
-        repository: Repository,
-    ) -> None:
-        self._sets_aside = files is FilePolicy.SET_ASIDE
-        self._find_folders_of_others = partial(folders_of_others, commit, lost["since"], store, repository)
+    def __init__(self, request: RestoreRequest, other_jobs: OtherJobs) -> None:
+        by_default = request.files is FilePolicy.CHECK and not request.keeps_checkpoints
+        self._sets_aside = by_default or request.files is FilePolicy.SET_ASIDE
+        self._other_jobs = other_jobs
         self._checkpoints: list[str] = []
         self.entries: list[str] = []
         """The paths of all files and folders from after the snapshot, checkpoints first."""
@@ -121,15 +115,10 @@ class PostSnapshotFilesReview:
             return message
         # If this fails, the message lacks `other_jobs`, and the nodes then move nothing.
         try:
-            search = runtime.in_background(self._find_folders_of_others)
-            message["other_jobs"] = search.result(deadlines.GIVE_UP.total_seconds())
-        except (CwError, OSError) as error:  # a TimeoutError too. It must not keep the job down
-            if isinstance(error, CwError):
-                why = error.message
-            elif str(error):
-                why = str(error)
-            else:
-                why = "no answer in time"
-            self.notes.append(f"no checkpoint is set aside, since the other jobs can't be listed: {why}")
+            message["other_jobs"] = self._other_jobs.folders()
+        except OtherJobsUnknownError as error:  # it must not keep the job down
+            self.notes.append(
+                f"no checkpoint is set aside, since the other jobs can't be listed: {error.why}"
+            )
             _log.info("%s", self.notes[-1])
         return message

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, read_records
 from cw_snapshot.coordinator.records.jobs.lost_work import ended_at
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.changes import footprint
 from cw_snapshot.snapshot.files.later import folders
 from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
@@ -21,12 +26,56 @@ _RUNS_ON_SECONDS = 6 * 3600
 """For how long after its last snapshot a job counts as running, if only the repository knows it."""
 
 
+class OtherJobsUnknownError(CwError):
+    """The owner's other jobs can't be listed, so nothing shows whose files have changed: {why}
+
+    Fix: see that the repository and the cluster store answer, and restore again.
+    """
+
+    code = "other-jobs-unknown"
+    exit_code = ExitCode.UNREACHABLE
+
+    @property
+    def why(self) -> str:
+        return str(self.fields["why"])
+
+
+class OtherJobs:
+    """Lists the other jobs of a snapshot's owner, at most once for each restore.
+
+    :param given: those that only a scheduler knows.
+    """
+
+    def __init__(
+        self,
+        commit: Commit,
+        since: float,
+        store: JobRecords,
+        repository: Repository,
+        given: Mapping[str, JobFolders] | None = None,
+    ) -> None:
+        self._find = partial(folders_of_others, commit, since, store, repository)
+        self._given = given or {}
+        self._folders: dict[str, JobFolders] | None = None
+
+    def folders(self) -> dict[str, JobFolders]:
+        """:raises OtherJobsUnknownError: the store or the repository does not answer."""
+        if self._folders is None:
+            try:
+                recorded = runtime.in_background(self._find).result(deadlines.GIVE_UP.total_seconds())
+            except (CwError, OSError) as error:  # a TimeoutError too
+                why = error.message if isinstance(error, CwError) else str(error)
+                raise OtherJobsUnknownError(why=why or "no answer in time") from error
+            self._folders = {**self._given, **recorded}
+        return self._folders
+
+
 def folders_of_others(
     commit: Commit, since: float, store: JobRecords, repository: Repository
 ) -> dict[str, JobFolders]:
     """Return the folders of the known jobs that may have run after a time, by their ids.
 
-    This reads all records, and lists all snapshots. So ask only when there is a checkpoint to move.
+    This reads all records, and lists all snapshots. So ask only when a decision depends on it.
 
     :raises CwError: the store or the repository does not answer.
     """
@@ -58,6 +107,8 @@ def folders_of_others(
             # A tree's metadata shows the arguments that a launch script has passed on, and the open files.
             (tree,) = metadata_of_trees(repository, replace(other_commit, nodes=other_commit.nodes[:1]))
             folders_by_job[job] = folders.merged(folders.of_tree(tree), folders_by_job.get(job))
+            if footprint.KEY in tree:
+                folders_by_job[job]["places"] = tree[footprint.KEY]["places"]
     return folders_by_job
 
 

@@ -22,6 +22,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.operations.files.changed_files import check_changes
+from cw_snapshot.coordinator.operations.files.other_jobs import OtherJobs, OtherJobsUnknownError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.restore import (
     CHECK_FILES,
@@ -35,6 +37,7 @@ from cw_snapshot.coordinator.protocol.messages.restore import (
 )
 from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -61,6 +64,7 @@ def refused_files(
 
     :param places: the node of each tree, and the pid of a waiting container's standby, or 0.
     :param choices: the values of `--files` that the restore may have.
+    :raises FilesChangedError: no older snapshot may be restored either.
     """
     nodes = [node for node, _ in places]
     standby_pids = [pid for _, pid in places]
@@ -111,6 +115,12 @@ def refused_files(
             lines += [f"{nodes[tree]}: {line}" for line in answer["refused"]]
     for why in merge_lines(unchecked):
         _log.info("files are not checked before the restore: %s", why)
+    # A silent tree may hold a file open that the others report as closed and changed.
+    if list(choices) == [FilePolicy.CHECK] and not unchecked:
+        changes = [answer["changes"] for answer in answers.values() if not isinstance(answer, CwError)]
+        other_jobs = OtherJobs(commit, commit.created.timestamp(), JobRecords.of(settings), repository)
+        with dropping(OtherJobsUnknownError):
+            check_changes(changes, FilePolicy.CHECK, other_jobs)
     return lines
 
 

@@ -304,9 +304,8 @@ class RecoverConfig(_Section):
     docs/guides/failures.md#proof-of-death.
     """
     files: Literal["refuse", "rewind", "set-aside", "keep"] | None = None
-    """What to do about files that have changed since the snapshot, as with `recover --files`. Choose
-    `set-aside` for jobs that save checkpoints. See
-    docs/reference/files.md#what-the-job-made-after-its-snapshot. Default: `rewind`.
+    """Overrides the check of the files that have changed since the snapshot, as `recover --files` does. See
+    docs/guides/files.md#overriding-the-check.
     """
     failed_gpus: bool = False
     """If the job fails, a node whose GPU has failed counts as lost. Needs `gpu` in `migrate.on`. Such

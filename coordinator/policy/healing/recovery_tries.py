@@ -218,8 +218,7 @@ class RecoveryTries:
             arguments += ["--spares", ",".join(spares), "--if-idle"]
         if job.in_containers and supervisor.rules.spares:
             arguments += ["--spares", ",".join(supervisor.rules.spares)]
-        # Unlike a person's command, a policy sets no file aside unless it was told to.
-        return [*arguments, "--files", rules.files or "rewind"]
+        return [*arguments, "--files", rules.files] if rules.files else arguments
 
     async def _recover(
         self, loss: ObservedLoss, evidence: Sequence[str], rules: RecoverConfig

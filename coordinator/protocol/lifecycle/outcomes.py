@@ -44,6 +44,8 @@ class OutcomeCause(StrEnum):
     """It has finished or failed by itself, or its owner has restarted it."""
     CHANGED = "changed"
     """It has another command, size or image than its snapshot."""
+    FILES_CHANGED = "files-changed"
+    """Its files have changed since its snapshot, and can't be put back (P17)."""
     OWN_CHECKPOINT = "own-checkpoint"
     OWN_RESTART = "own-restart"
     """Its handler has submitted a successor."""

@@ -12,6 +12,7 @@ from cw_snapshot.coordinator.protocol.messages.caches import CacheLocationsJson
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson, JobRecordJson, LeaseJson
 from cw_snapshot.coordinator.protocol.messages.topics import Topic, TreeQuestion
+from cw_snapshot.snapshot.files.changes.rule import TreeFileChanges
 from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.snapshot.files.restore.decision_json import FileDecisionJson
 
@@ -33,6 +34,8 @@ class TimeSinceSnapshot(TypedDict):
     """The job's end; a later time if that is not known."""
     seconds: float
     """How much work the job has to repeat."""
+    restarted_at: float | None
+    """As `RestoreRequest.restarted_at`."""
 
 
 class PostSnapshotEntries(TypedDict):
@@ -51,6 +54,8 @@ class RestoreRecord(JobRecordJson):
 
     start: StartChecks
     lost: TimeSinceSnapshot
+    logs: Sequence[str]
+    """As `RestoreRequest.logs`."""
     yields_to_checkpoint: bool
     """Whether a checkpoint that the job has written after the snapshot refuses the restore."""
     outside: Sequence[Sequence[int]]
@@ -92,6 +97,7 @@ class RestorePlanResult(TypedDict):
     files: list[FileDecisionJson]
     """What the restore would do about each of the job's files that can't be used as it now is on disk."""
     later: PostSnapshotEntries
+    changes: TreeFileChanges
 
 
 class RestorePagesResult(TypedDict):
@@ -166,6 +172,7 @@ def with_metadata(terms: FileCheckTerms, metadata: Mapping[str, Any]) -> FileChe
 
 class FileCheckAnswer(TypedDict):
     refused: list[str]
+    changes: TreeFileChanges
 
 
 class StoredFilesQuestion(FileCheckTerms):

@@ -40,8 +40,8 @@ class ContainerEffects(Effects):
         request = command.request
         silent = {*command.cluster.nodes, *command.latest.loss.suspects} - set(command.latest.survey.awake)
         order = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
-        # `rewind` is what policies say by default. It leaves the standbys their own choice.
-        self._ordered_files = None if request.files is FilePolicy.REWIND else request.files
+        self._ordered_files = request.files
+        """None leaves the standbys their own choice."""
         if self._ordered_files:
             order["files"] = self._ordered_files.for_open_files.value
         if request.files is FilePolicy.SET_ASIDE:

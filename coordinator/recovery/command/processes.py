@@ -46,7 +46,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
-_NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement", "nvlink-domain-split")
+_NODE_DOES_NOT_FIT = ("files-differ", "files-changed", "restore-refused", "placement", "nvlink-domain-split")
 """The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
 _TAKEN_OVER = ("hold-lost", "old-epoch")
 """The error codes which say that another command has taken over the job."""
@@ -67,10 +67,7 @@ class ProcessEffects(Effects):
         self._job = job
         self._nodes = job.nodes
         """Each tree's node. :meth:`choose_replacements` puts the spares in place of the lost nodes."""
-        # A same-step replay can skip a step that saved a checkpoint only if those files are still there. So
-        # such a job's checkpoints are not set aside.
-        default = FilePolicy.REWIND if wants_same_step(job.labels) else FilePolicy.SET_ASIDE
-        self._file_policy = command.request.files or default
+        self._file_policy = command.request.files or FilePolicy.CHECK
         self._replay = SameStepRecovery(job.id, command.cluster, list(self._loss_report.survey.awake))
         self._replacement = NodeReplacement(
             job,
@@ -259,6 +256,8 @@ class ProcessEffects(Effects):
             lease=loss_report.lease.term if loss_report.lease else None,
             within=command.report.operation,
             ended_by=command.ended_by,
+            # A same-step replay can skip a step that saved a checkpoint only if those files are still there.
+            keeps_checkpoints=wants_same_step(self._job.labels),
         )
         deadline = runtime.monotonic() + deadlines.GIVE_UP.total_seconds()
         nodes = self._preferred_nodes(self._commit_of(request.snapshot.snapshot))

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from cw_snapshot._text import first_names
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -24,10 +25,13 @@ from cw_snapshot.coordinator.recovery.accounting import record_resume
 from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
 from cw_snapshot.coordinator.recovery.resume.sources import SnapshotSource
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.changes.rule import FilesChangedError
 from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+_MOST_NAMED_FILES = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +104,11 @@ def resume_job(
     try:
         result = order.source.restore_newest(order.job, restore_one)
     except CwError as error:
-        if error.code != OwnCheckpointIsNewerError.code:  # an agent's error arrives as another class
+        # An agent's error arrives as another class.
+        if error.code == FilesChangedError.code and interruption:
+            why = f"its files are not as at its snapshot {tried[-1].snapshot}: {_changed_files(error)}"
+            return ResumeResult(order.job, why=why, objection=StartAnew(OutcomeCause.FILES_CHANGED, why))
+        if error.code != OwnCheckpointIsNewerError.code:
             raise
         why = f"its own checkpoint {error.evidence[0]} is newer than its snapshot {tried[-1].snapshot}"
         return ResumeResult(order.job, why=why, objection=StartAnew(OutcomeCause.OWN_CHECKPOINT, why))
@@ -112,6 +120,11 @@ def resume_job(
     if interruption:
         interruption.count(settings, order.job, JobOutcome.RESUMED, interruption.cause, result.snapshot)
     return replace(result, report=reports[0])
+
+
+def _changed_files(error: CwError) -> str:
+    """Return the first lines of a refusal, without their advice on `--files`, which such a job can't give."""
+    return first_names([line.partition("; ")[0] for line in error.evidence], _MOST_NAMED_FILES)
 
 
 def _count_lost_save(order: ResumeOrder, settings: Settings, fallback: Commit | None) -> None:

@@ -271,10 +271,7 @@ class StepRestorer:
             is_other_runs=lambda commit: commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW,
             asks_caches=bool(settings.cache_size) or interruption.last_end.is_cached,
         )
-        # A start from the top puts checkpoints back from outside the container, by the same paths.
-        has_own_paths = any(task.get("has_own_paths") for task in survey.tasks)
-        files = FilePolicy.REWIND if has_own_paths else FilePolicy(self._record.files)
-        order = ResumeOrder(job, source, files, interruption=interruption)
+        order = ResumeOrder(job, source, FilePolicy.CHECK, interruption=interruption)
         return resume_job(order, partial(self._restore, survey), settings).objection
 
     def _restore(self, survey: StepSurvey, request: RestoreRequest, repository: Repository) -> RestoreReport:
@@ -292,7 +289,15 @@ class StepRestorer:
         old_job = self._jobs.cluster.find(ref.job)
         former_nodes = set(old_job.nodes if old_job else ())
         former_nodes.update(tree.node for tree in repository.read_commit(ref).nodes)
-        request = replace(request, assume_dead=sorted(former_nodes), into=targets)
+        # A start from the top puts checkpoints back from outside the container, by the same paths.
+        has_own_paths = any(task.get("has_own_paths") for task in survey.tasks)
+        request = replace(
+            request,
+            assume_dead=sorted(former_nodes),
+            into=targets,
+            restarted_at=record.started,
+            keeps_checkpoints=has_own_paths or record.files == "rewind",
+        )
         executor = ClusterExecutor(
             self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})
         )

@@ -46,6 +46,8 @@ class JobFolders(TypedDict):
     """The folders of the files that the job has open for writing."""
     mentioned: NotRequired[list[str]]
     """The paths in the job's environment variables. Many jobs have the same, as with $SCRATCH."""
+    places: NotRequired[list[str]]
+    """The folders in which its newest take has found it to write."""
 
 
 def of_commands(

@@ -11,11 +11,13 @@ whether every write after the snapshot must show in the mtime (`settled`).
 
 from __future__ import annotations
 
+import math
 import os
 import stat
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
@@ -26,7 +28,15 @@ from cw_snapshot.snapshot.files.contents import on_tmpfs
 from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, FileKind, kind_of, temporary_kind
 from cw_snapshot.snapshot.files.library_builds import STORED_LIBRARIES
 from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primary_record
-from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FileDecision, FilePolicy, decide
+from cw_snapshot.snapshot.files.restore.other_users import user_of
+from cw_snapshot.snapshot.files.restore.rules import (
+    CurrentFile,
+    FileAction,
+    FileDecision,
+    FilePolicy,
+    decide,
+    is_nccl_memory,
+)
 from cw_snapshot.snapshot.files.restore.suggestions import with_suggestions
 from cw_snapshot.snapshot.files.take import at_rest, whole_digests
 from cw_snapshot.snapshot.files.take.file_capture import FULL_DIGEST_BYTES, current_name, digest
@@ -34,7 +44,7 @@ from cw_snapshot.snapshot.files.take.mtimes import SECOND
 from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, stat_path
-from cw_snapshot.snapshot.reasons import with_advice
+from cw_snapshot.snapshot.reasons import cause_of, with_advice
 from cw_snapshot.snapshot.runtimes.injected_files import is_driver_file
 
 _RUNTIME_FILES = ("/etc/hosts", "/etc/hostname", "/etc/resolv.conf")
@@ -100,6 +110,7 @@ def _inspect_existing(record: FileRecord, file: PathHandle) -> CurrentFile:
         same_prefix=same_prefix(record, file),
         sqlite=head == SQLITE_MAGIC,
         hdf5=head.startswith(HDF5_MAGIC),
+        ctime=file_stat.st_ctime,
     )
 
 
@@ -222,6 +233,8 @@ def decide_all(
     root: Root = ROOT,
     locked: Collection[str] | None = None,
     job_runs: bool = False,
+    is_harmless: Callable[[str], bool] = lambda _: True,
+    ended_at: float = math.inf,
 ) -> list[FileDecision]:
     """Decide what a restore does with each of the job's files. A file that is open several times has several
     records: all get the same decision, and the one that determined it comes first.
@@ -230,7 +243,9 @@ def decide_all(
     :param own_log: path of the log that `run` gave the job.
     :param outputs: where the root process's stdout and stderr go.
     :param locked: the files that the job had locked, if the snapshot says so.
-    :param job_runs: whoever uses a database now may be the job itself.
+    :param job_runs: whoever uses a file now may be the job itself.
+    :param is_harmless: says whether a file may differ from the snapshot without changing the job's result.
+    :param ended_at: a time by which the job had ended, in seconds since 1970.
     """
     groups = group_by_path(records)
     inspected = []
@@ -244,6 +259,8 @@ def decide_all(
         current = _with_other_users(record.path, current, kind, root)
         if job_runs:
             current = replace(current, in_use=False)
+        if record.writable:
+            current = replace(current, may_repeat=is_harmless(record.path))
         inspected.append((record, current, kind))
 
     def decisions_under(choice: FilePolicy) -> list[FileDecision]:
@@ -253,10 +270,16 @@ def decide_all(
         ]
 
     decisions = decisions_under(policy)
+    if policy is FilePolicy.CHECK:
+        why_shared = partial(_why_shared, groups, root, ended_at, job_runs=job_runs)
+        decisions = [
+            _without_others_work(decision, current, kind, why_shared)
+            for decision, (_, current, kind) in zip(decisions, inspected, strict=True)
+        ]
     if any(decision.act is FileAction.REFUSE for decision in decisions):
         # Try every policy, so that a refusal can suggest one that would work.
         outcomes = {choice: decisions_under(choice.for_open_files) for choice in FilePolicy}
-        decisions = with_suggestions(policy, outcomes, [kind for *_, kind in inspected])
+        decisions = with_suggestions(policy, outcomes | {policy: decisions}, [kind for *_, kind in inspected])
 
     all_decisions = []
     for decision, group in zip(decisions, groups.values(), strict=True):
@@ -265,6 +288,47 @@ def decide_all(
             replace(decision, record=other) for other in group if other.id != decision.record.id
         ]
     return all_decisions
+
+
+def _why_shared(
+    groups: Mapping[str, Sequence[FileRecord]],
+    root: Root,
+    ended_at: float,
+    path: str,
+    current: CurrentFile,
+    *,
+    job_runs: bool,
+) -> str:
+    """Return why a changed file may hold somebody else's work; "" if nothing speaks for that."""
+    if current.ctime > ended_at:
+        return "it was changed after the job's end"
+    # Each write through such a descriptor leaves its offset at the file's end.
+    appenders = [record for record in groups[path] if record.append]
+    if appenders and all(0 < record.pos < record.size for record in appenders):
+        return "other processes had appended to it too"
+    user = "" if job_runs else user_of(path, root)
+    return user and f"{user} is using it"
+
+
+def _without_others_work(
+    decision: FileDecision,
+    current: CurrentFile,
+    kind: FileKind,
+    why_shared: Callable[[str, CurrentFile], str],
+) -> FileDecision:
+    """Amend a decision under the default policy, which undoes nobody else's work (P17)."""
+    record = decision.record
+    is_state_of_library = kind is FileKind.LOCK_TABLE or is_nccl_memory(record)
+    if decision.act in (FileAction.REWIND, FileAction.REWRITE) and not is_state_of_library:
+        why = why_shared(record.path, current)
+        if why and kind is FileKind.LOG:
+            return replace(decision, act=FileAction.KEEP, unproven=False)
+        if why:
+            decision = replace(decision, act=FileAction.REFUSE, why=f"{cause_of(decision.why)}, and {why}")
+    # A checkpoint that was half written is no matter for an older snapshot. A result or a database is.
+    has_results = kind in (FileKind.PLAIN, FileKind.DATABASE, FileKind.IDLE_SQLITE) and not current.may_repeat
+    is_final = decision.act is FileAction.REFUSE and has_results and current.exists
+    return replace(decision, rules_out_older=is_final)
 
 
 def _with_other_users(path: str, current: CurrentFile, kind: FileKind, root: Root) -> CurrentFile:
@@ -297,7 +361,7 @@ def _decide_one(
         why = _why_unavailable(redirected_path(record, redirect_to), root)
         if why:
             return FileDecision(record, FileAction.REFUSE, with_advice(why, "name another DIR"))
-    return replace(decision, inode=current.inode)
+    return replace(decision, inode=current.inode, is_log=kind is FileKind.LOG)
 
 
 def _in_container(decision: FileDecision, current: CurrentFile) -> FileDecision:

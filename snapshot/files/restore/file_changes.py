@@ -157,6 +157,9 @@ def _apply_one(
                 create(root, backup, private, partial(_copy, file, record.size, file.stat.st_size))
                 with os.fdopen(reopen(file.fd, os.O_WRONLY), "wb") as opened:
                     opened.truncate(record.size)
+                    # If this restore fails, the next one must find the file unchanged.
+                    with suppress(PermissionError):
+                        os.utime(opened.fileno(), ns=(record.mtime_ns, record.mtime_ns))
             yield f"cut {path} back to {record.size} bytes, the tail is in {backup}"
         case FileAction.REWRITE if not saves:
             create(root, path, record, fill, overwrite=True)

@@ -1,9 +1,10 @@
 """Decides what a restore does with each file of the job. No I/O.
 
-A file must be as it was at the snapshot. Otherwise the restore is refused before any process is created,
-unless the user has chosen what to do with `--files`. There are five exceptions:
+A file must be as it was at the snapshot. One that the job writes is put back, unless the user has chosen
+otherwise with `--files`. If that is not possible, the restore is refused before any process is created.
+There are five exceptions:
 
-- A file that is open for appending keeps what was added since.
+- A log, or another harmless file, that is open for appending keeps what was added since.
 - A missing file is recreated if its bytes are available.
 - A missing log may start empty, and so may an object that the job was storing in a repository.
 - A database's table of readers (such as SQLite's `-shm` file) is put back if no process uses it.
@@ -50,6 +51,10 @@ class FilePolicy(Enum):
     the snapshot.
     """
 
+    CHECK = "check"
+    """The default: like `SET_ASIDE`, but only if that undoes nobody else's work, and the job's closed files
+    have not changed (:mod:`..changes`). All other values are a person's choice, which overrides that rule.
+    """
     REFUSE = "refuse"
     REWIND = "rewind"
     """Put a changed file back as it was at the snapshot, by truncating it or from the snapshot's copy. What
@@ -66,7 +71,7 @@ class FilePolicy(Enum):
 
     @property
     def for_open_files(self) -> FilePolicy:
-        """The value by which the rules here decide, and which agents of every release know."""
+        """The value by which the rules here decide."""
         return FilePolicy.REWIND if self is FilePolicy.SET_ASIDE else self
 
 
@@ -136,6 +141,9 @@ class CurrentFile:
     hdf5: bool = False
     in_use: bool = False
     """For the file in which SQLite or LMDB lists a database's readers: whether some process has locked it."""
+    ctime: float = 0
+    may_repeat: bool = True
+    """Whether it does no harm if the job appends to the file what it had appended since the snapshot."""
 
     @property
     def other_kind(self) -> str:
@@ -163,6 +171,9 @@ class FileDecision:
     """
     inode: int = 0
     """The inode number of the file that was at the path when the decision was made; 0 if there was none."""
+    is_log: bool = False
+    rules_out_older: bool = False
+    """For a refusal: whether the file has changed in a way that no older snapshot may pass over."""
 
     @property
     def creates(self) -> bool:
@@ -212,7 +223,8 @@ def decide(
 
 def _decide_present(record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind) -> FileDecision:
     is_appended_to = record.writable and record.append
-    if is_appended_to and kind in (FileKind.PLAIN, FileKind.LOG):
+    may_keep_tail = kind is FileKind.PLAIN and (now.may_repeat or policy is FilePolicy.KEEP)
+    if is_appended_to and (kind is FileKind.LOG or may_keep_tail):
         return FileDecision(record, FileAction.APPEND)
     why = _difference(record, now)
     if not why:
@@ -304,12 +316,16 @@ def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, ki
     return FileDecision(record, FileAction.REFUSE, "it does not exist")
 
 
+def is_nccl_memory(record: FileRecord) -> bool:
+    return record.mapped and bool(_NCCL_MEMORY.fullmatch(record.path))
+
+
 def _decide_changed(
     record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind, why: str
 ) -> FileDecision:
     # A killed job leaves NCCL's shared memory behind. With any content but the snapshot's, NCCL would repeat
     # or skip transfers.
-    if record.mapped and _NCCL_MEMORY.fullmatch(record.path):
+    if is_nccl_memory(record):
         return _decide_rewind(record, now, kind, with_advice(why, "it is NCCL's shared memory"))
     if kind is FileKind.LOCK_TABLE and record.carried:
         # A new table would hide the other processes' readers from writers. The present one lacks the job's.

@@ -21,6 +21,7 @@ from cw_snapshot._text import first_names
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, create
+from cw_snapshot.snapshot.files.restore.other_users import user_of
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.files.take import at_rest
 from cw_snapshot.snapshot.files.take.file_capture import digest
@@ -35,7 +36,6 @@ from cw_snapshot.snapshot.files.take.required_paths import (
 from cw_snapshot.snapshot.files.temporary import left_files
 from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE
 from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity, merge_similar
-from cw_snapshot.snapshot.kernel import holders, procfs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, exists, open_path
@@ -62,15 +62,9 @@ _NAME_TAKEN = Finding(
 
 def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[FileDecision]:
     """Return the decisions about the job's open files, with a refusal in place of each that would truncate or
-    replace another program's temporary file: one that is not the job's old file, and that a process has open.
+    replace another program's temporary file: one that is not the job's old file, and that a process has open
+    or mapped.
     """
-
-    @cache
-    def open_files() -> dict[str, list[holders.DescriptorHolder]]:
-        by_name: dict[str, list[holders.DescriptorHolder]] = {}
-        for holder in holders.find(lambda target: target.startswith("/")):
-            by_name.setdefault(basename(holder.target), []).append(holder)
-        return by_name
 
     def amended(decision: FileDecision) -> FileDecision:
         record = decision.record
@@ -79,12 +73,10 @@ def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[Fi
         with suppress(OSError), open_path(record.path, root) as file:
             if _is_jobs_file(record, file):
                 return decision
-            for holder in open_files().get(basename(record.path), ()):
-                if holder.pid == os.getpid():  # our own handle of the file
-                    continue
-                if file.path.samefile(procfs.PROC / f"{holder.pid}/fd/{holder.fd}"):
-                    why = f"another program's file has that name now, and {holder} has it open"
-                    return FileDecision(record, FileAction.REFUSE, with_advice(why, "use another node"))
+        user = user_of(record.path, root)
+        if user:
+            why = f"another program's file has that name now, and {user} is using it"
+            return FileDecision(record, FileAction.REFUSE, with_advice(why, "use another node"))
         return decision
 
     return list(map(amended, decisions))

@@ -69,7 +69,7 @@ class ScratchSearch:
         environments = list(filter(None, map(environment_of, sampled)))
         working = {variables["PWD"] for variables in environments}
         variables = {name: text for environment in environments for name, text in environment.items()}
-        words = [word.rpartition("=")[2] for pid in sampled for word in _arguments_of(pid)]
+        words = [word.rpartition("=")[2] for pid in sampled for word in arguments_of(pid)]
         mentioned = [normpath(join(folder, word)) for folder in working for word in words]
         mentioned += (text for text in variables.values() if text.startswith("/") and ":" not in text)
 
@@ -155,7 +155,7 @@ class ScratchSearch:
         return True
 
 
-def _arguments_of(pid: int) -> list[str]:
+def arguments_of(pid: int) -> list[str]:
     with suppress(OSError):  # it has exited
         return os.fsdecode((procfs.PROC / str(pid) / "cmdline").read_bytes()).split("\0")
     return []

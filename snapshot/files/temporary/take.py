@@ -303,6 +303,13 @@ class TemporaryFiles:
             }
         }
 
+    def stores(self, path: str) -> bool:
+        """Return whether a path is stored with all below it: as one of the job's temporary entries, or of its
+        container's own. Scratch does not count, since it may lie where others write.
+        """
+        is_temporary = is_volatile(path, self._ownership.tmpdirs) and self._ownership.is_own(path)
+        return is_temporary or self._is_containers(path)
+
     # -- steps --------------------------------------------------------------------------
 
     def _is_containers(self, path: str) -> bool:

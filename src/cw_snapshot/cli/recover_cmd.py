@@ -89,9 +89,8 @@ _STATES = {
 @click.option(
     "--files",
     type=click.Choice(["rewind", "set-aside", "keep", "refuse"]),
-    help="What to do with files that the job wrote to after the snapshot, as in `restore`. The default is "
-    "set-aside, or rewind for a job that was run with --same-step. For containers, the default and rewind "
-    "both use the --files option of their cw-standby.",
+    help="Override the check of the files that have changed since the snapshot, as in `restore`. For "
+    "containers, the default is the --files option of their cw-standby.",
 )
 @click.option(
     "--step-pattern",

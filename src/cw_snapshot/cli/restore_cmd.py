@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 
 def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
-    """Parse the value of --files: `rewind`, `set-aside`, `keep` or `redirect=DIR`.
+    """Parse the value of --files: `rewind`, `set-aside`, `keep`, `refuse` or `redirect=DIR`.
 
     :raises ValueError: for anything else.
     """
@@ -63,12 +63,12 @@ class FilesOption(click.ParamType[tuple[FilePolicy, Path | None]]):
         try:
             return parse_files(value)
         except ValueError:
-            self.fail(f"{value!r} is not rewind, set-aside, keep or redirect DIR", param, ctx)
+            self.fail(f"{value!r} is not rewind, set-aside, keep, refuse or redirect DIR", param, ctx)
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> list[CompletionItem]:
-        return [CompletionItem(policy.value) for policy in FilePolicy if policy is not FilePolicy.REFUSE]
+        return [CompletionItem(policy.value) for policy in FilePolicy if policy is not FilePolicy.CHECK]
 
 
 class _RestoreCommand(CliCommand):
@@ -184,11 +184,11 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
 @click.option(
     "--files",
     type=FilesOption(),
-    metavar="rewind|set-aside|keep|redirect DIR",
-    help="What to do with writable files that have changed. rewind truncates them (the tail is saved beside "
-    "the file), keep leaves them as they are, and redirect gives the job copies in DIR. set-aside works "
-    "like rewind, and also moves aside the checkpoint folders that the job created after the snapshot. "
-    "Without this option, the restore is refused if such files have changed.",
+    metavar="rewind|set-aside|keep|refuse|redirect DIR",
+    help="Restore although closed files have changed, and choose what to do with the open ones. rewind puts "
+    "them back (what it removes is saved), keep leaves them as they are, redirect gives the job copies in "
+    "DIR, and refuse changes none. set-aside works like rewind, and also moves aside the checkpoint folders "
+    "that the job created after the snapshot.",
 )
 @plan_option("Only show what would happen.")
 @click.option("--nodes", type=NodeNames(), metavar="A,B", help="Restore on these nodes of the cluster.")
@@ -219,7 +219,11 @@ def restore_command(
     """Resume a job from SNAP at exactly the same step.
 
     SNAP is an id or a unique prefix of one, a name, or a job (JOB or latest:JOB) for its latest snapshot. The
-    job keeps its id. Files opened for appending keep their later lines; every other file must be unchanged.
+    job keeps its id.
+
+    The files that the job had open are put back as they were at the snapshot, and its later checkpoints are
+    moved aside. The restore is refused if that could undo somebody else's work, or if the job has since
+    changed other files, apart from logs, checkpoints and caches.
 
     A snapshot of a container needs --into: a new container from the same image that only waits, for example
     in `sleep infinity`.
@@ -230,7 +234,7 @@ def restore_command(
         from cw_snapshot.coordinator.operations.restore import restore
         from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 
-    policy, folder = files or (FilePolicy.REFUSE, None)
+    policy, folder = files or (FilePolicy.CHECK, None)
     if nodes is None and assume_dead:
         raise UsageError(what="--assume-dead applies to the nodes of a cluster; give --nodes too")
     if nodes is not None and into is not None:

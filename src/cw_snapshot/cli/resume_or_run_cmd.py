@@ -86,9 +86,7 @@ _FINAL_OUTPUT_SECONDS = 5.0
     "--files",
     "files",
     type=FilesOption(),
-    default="rewind",
-    show_default=True,
-    help="What to do with files that the job wrote to after the snapshot, as in `restore`.",
+    help="Override the check of the files that have changed since the snapshot, as in `restore`.",
 )
 @click.option(
     "--strict",
@@ -107,7 +105,7 @@ def resume_or_run_command(
     context: CommandContext,
     request: StartRequest,
     nodes: list[str] | None,
-    files: tuple[FilePolicy, Path | None],
+    files: tuple[FilePolicy, Path | None] | None,
     strict: bool,
     on_signal: str | None,
     grace: str | None,
@@ -166,7 +164,8 @@ def resume_or_run_command(
         asks_caches=asks_caches,
         strict=strict,
     )
-    resumption = resume_job(ResumeOrder(request.job, source, *files), restore, context.settings)
+    policy, folder = files or (FilePolicy.CHECK, None)
+    resumption = resume_job(ResumeOrder(request.job, source, policy, folder), restore, context.settings)
     if resumption.snapshot is None:
         defer_until_supervised()
         print_start_notes(request, on_nodes=nodes is not None)

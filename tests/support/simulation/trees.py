@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_renewals import Renewal
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.changes.rule import TreeFileChanges, no_changes
 from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
@@ -221,6 +222,9 @@ class TreeRestore(_Builder):
         if scheduler.process.machine.name in job.unfit_nodes:
             raise FilesDifferError(count=1, evidence=["an input is missing"])
         return [], []
+
+    def file_changes(self) -> TreeFileChanges:
+        return no_changes()
 
     def later_files(self, *_: object) -> SimpleNamespace:
         moves = SimpleNamespace(finish=lambda **_: None)

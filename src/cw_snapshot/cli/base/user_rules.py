@@ -104,7 +104,7 @@ def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, node
 
 def _check_values(values: Mapping[str, Any], prefixes: Sequence[str]) -> None:
     """Refuse the values that only root may give to an option which users may use."""
-    if values.get("files", "refuse") not in ("refuse", "rewind", "set-aside", "keep"):
+    if values.get("files", "refuse") not in ("check", "refuse", "rewind", "set-aside", "keep"):
         raise OnlyForRootError(what="`--files redirect`")
     if any(label.startswith("kubernetes.") for label in values.get("labels", ())):
         raise OnlyForRootError(what="the labels of pods")

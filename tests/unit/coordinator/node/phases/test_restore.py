@@ -37,7 +37,11 @@ def test_a_missing_chunk_fails_the_plan(
             "snapshot",
             Mock(),
             incarnation,
-            {"lost": {"since": 0, "until": 0}, "yields_to_checkpoint": False},
+            {
+                "lost": {"since": 0, "until": 0, "seconds": 0, "restarted_at": None},
+                "logs": [],
+                "yields_to_checkpoint": False,
+            },
             FilePolicy.REWIND,
             None,
             False,

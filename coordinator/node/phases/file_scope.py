@@ -1,0 +1,39 @@
+"""What this node adds to the comparison of a job's folders, in a take and in a restore."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from os.path import realpath
+
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.messages.restore import TimeSinceSnapshot
+from cw_snapshot.snapshot.files.changes.report import RestartSetting
+from cw_snapshot.snapshot.files.changes.rule import JobGap
+from cw_snapshot.snapshot.files.changes.take import FootprintScope
+
+
+def footprint_scope(settings: Settings, tree: int, variables: Mapping[str, str]) -> FootprintScope:
+    """:param variables: those of the tree's root process."""
+    ours = (str(folder) for folder in (settings.state_dir, settings.repository, settings.cache_dir) if folder)
+    skipped = [realpath(folder) for folder in ours if folder.startswith("/")]
+    return FootprintScope(skipped, only_local=tree > 0, nodes=_nodes_of(variables))
+
+
+def restart_setting(
+    lost: TimeSinceSnapshot, logs: Sequence[str], variables: Mapping[str, str]
+) -> RestartSetting:
+    """:param variables: those of the process that waits for the restore."""
+    gap = JobGap(
+        lost["since"], lost["until"], lost["restarted_at"] or math.inf, has_lost_work=lost["seconds"] > 0
+    )
+    return RestartSetting(gap, _nodes_of(variables), logs)
+
+
+def _nodes_of(variables: Mapping[str, str]) -> list[str]:
+    hostlist = variables.get("SLURM_JOB_NODELIST", "")
+    with dropping(ValueError):  # a job may set any variable
+        return [hostlist, *node_lists.parse(hostlist)] if hostlist else []
+    return []

@@ -1,0 +1,94 @@
+"""Collects what one tree tells the coordinator about its files, for :mod:`.rule`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.changes import footprint
+from cw_snapshot.snapshot.files.changes.comparison import FootprintComparison
+from cw_snapshot.snapshot.files.changes.rule import FileChange, JobGap, TreeFileChanges, no_changes
+from cw_snapshot.snapshot.files.descriptors import needs
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
+MOST_CHANGES = 16_384
+"""Beyond so many, a tree reports one change for each folder. It stands for the others."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestartSetting:
+    """What only the caller of a restore knows."""
+
+    gap: JobGap
+    nodes: Sequence[str] = ()
+    """The job's new nodes, as for `listing.without_nodes`."""
+    logs: Sequence[str] = ()
+    """The files to which a scheduler writes the job's output."""
+
+
+def tree_changes(
+    metadata: TreeMetadata,
+    access: OwnerAccess,
+    setting: RestartSetting,
+    decisions: Sequence[FileDecision],
+    supplied: Collection[str],
+) -> TreeFileChanges:
+    """Compare a tree's folders with its footprint. Nothing is changed.
+
+    :param decisions: what the restore would do about the tree's open files, folders and temporary files.
+    :param supplied: further files that it would write, on a pod's volumes.
+    """
+    recorded = metadata.get(footprint.KEY)
+    harmless = footprint.harmless_files(recorded)
+    report = no_changes()
+    report["put_back"] = [
+        decision.record.path
+        for decision in decisions
+        if decision.act in (FileAction.REWIND, FileAction.REWRITE)
+        and not (decision.is_log or decision.record.volatile or harmless.has_file(decision.record.path))
+    ]
+    if recorded is None:
+        return report
+
+    comparison = FootprintComparison(recorded, access.root, setting.gap, setting.nodes, setting.logs)
+    held = {decision.record.path for decision in decisions if decision.record.id}
+    written = {
+        decision.record.path: decision.inode
+        for decision in decisions
+        if decision.record.id and decision.record.writable
+    }
+    recreated = {decision.record.path for decision in decisions if decision.creates}
+    changes: list[FileChange] = [
+        {**change, "in_queue": change["in_queue"] and change["path"] not in held}
+        for change in access.call(comparison.run)
+        if not any(change["path"] in paths for paths in (written, recreated, supplied))
+    ]
+    locks = (lock.path for lock in needs.from_metadata(metadata).locks if lock.write)
+    return {
+        **report,
+        "changes": _limited(changes),
+        "handled": {path: inode for path, inode in written.items() if not path.startswith("/dev/")},
+        "places": [*recorded["places"], *recorded["perhaps"]],
+        "named": recorded["named"],
+        "lock": next((path for path in locks if not harmless.has_file(path)), ""),
+    }
+
+
+def _limited(changes: list[FileChange]) -> list[FileChange]:
+    rest = Counter((change["folder"], change["in_queue"]) for change in changes[MOST_CHANGES:])
+    return changes[:MOST_CHANGES] + [
+        {
+            "path": f"{folder}/*",
+            "what": f"{count} more changes",
+            "folder": folder,
+            "inode": 0,
+            "in_queue": queued,
+        }
+        for (folder, queued), count in rest.items()
+    ]

@@ -1,0 +1,154 @@
+"""Decides whether a job may resume beside its files as they are now (P17). No I/O.
+
+Each tree reports what has changed in its folders, and which open files it would put back. One tree's closed
+file may be another tree's open one, so the decision is made once, for the whole job.
+
+Invariant: nothing shows who has made a change. So knowledge about other jobs can only excuse one, and a
+change without an excuse refuses the resume.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from posixpath import dirname
+from typing import TypedDict
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
+from cw_snapshot.snapshot.files.later.folders import JobFolders
+from cw_snapshot.snapshot.files.records import is_within
+
+_CLOCK_SKEW = 2.0
+"""By how many seconds a file server's times may differ from ours. Lustre keeps only whole seconds."""
+_MOST_LINES = 16
+
+
+class FilesChangedError(CwError):
+    """The job's files have changed since its snapshot, and can't be put back; nothing was started. Resumed
+    beside them, the job could repeat or lose results.
+
+    Fix: start the job from the beginning. If these changes do no harm, restore with `--files rewind`, and set
+    CW_HARMLESS_FILES for the job's later runs (docs/guides/files.md).
+    """
+
+    code = "files-changed"
+    exit_code = ExitCode.REFUSED
+    blames = Blame.JOB  # an older snapshot may not know the changed folder, and would pass
+
+
+@dataclass(frozen=True, slots=True)
+class JobGap:
+    """What lies between a snapshot and its restore, in seconds since 1970. First the job may run on, then it
+    waits in the queue, and then its script or its init containers run again.
+    """
+
+    snapshot_at: float
+    ended_at: float = math.inf
+    """A time by which the job had ended."""
+    restarted_at: float = math.inf
+    has_lost_work: bool = True
+
+    def is_in_queue(self, moment: float, *, is_local: bool) -> bool:
+        margin = 0.0 if is_local else _CLOCK_SKEW
+        return self.ended_at + margin < moment < self.restarted_at - margin
+
+
+class FileChange(TypedDict):
+    path: str
+    what: str
+    folder: str
+    """The folder in which something has changed."""
+    inode: int
+    """0 if there is no such file."""
+    in_queue: bool
+    """Whether only somebody else can have made the change, while the job waited."""
+
+
+class TreeFileChanges(TypedDict):
+    """What one tree has found."""
+
+    changes: list[FileChange]
+    handled: dict[str, int]
+    """The files that the tree's restore puts back, recreates or has compared, each with its inode or 0."""
+    put_back: list[str]
+    """Those of them that it would cut or replace, and in which another job may have written too."""
+    places: list[str]
+    """The folders in which the tree may write."""
+    named: list[str]
+    """The folders in and below which it may write."""
+    lock: str
+    """A file on which it had an exclusive lock; empty if there was none."""
+
+
+def no_changes() -> TreeFileChanges:
+    return {"changes": [], "handled": {}, "put_back": [], "places": [], "named": [], "lock": ""}
+
+
+def objections(
+    trees: Sequence[TreeFileChanges], other_jobs: Callable[[], Mapping[str, JobFolders]]
+) -> list[str]:
+    """Return a line for each file that keeps a job from resuming, up to a limit.
+
+    :param other_jobs: returns the owner's other known jobs, by their ids. It is slow, and called only if
+        needed.
+    """
+    handled = {entry for tree in trees for entry in tree["handled"].items()}
+    changes = {
+        change["path"]: change
+        for tree in trees
+        for change in tree["changes"]
+        if (change["path"], change["inode"]) not in handled
+    }
+    lock = next((tree["lock"] for tree in trees if tree["lock"]), "")
+    places = {path for tree in trees for path in tree["places"]}
+    named = {path for tree in trees for path in tree["named"]}
+
+    # Whoever has made a change may have taken the job's lock for it. So nothing is excused then.
+    lines = [
+        f"{path}: {change['what']}, and the job had locked {lock}" for path, change in changes.items() if lock
+    ]
+    unexcused = [] if lock else [change for change in changes.values() if not change["in_queue"]]
+    own = [change for change in unexcused if change["folder"] in places or _lies_in(change["folder"], named)]
+    lines += (f"{change['path']}: {change['what']}" for change in own)
+    put_back = {path for tree in trees for path in tree["put_back"]}
+    if not lines and (unexcused or put_back):
+        lines = _against_other_jobs(unexcused, put_back, other_jobs())
+    return sorted(lines)[:_MOST_LINES]
+
+
+def _against_other_jobs(
+    changes: Sequence[FileChange], put_back: Collection[str], others: Mapping[str, JobFolders]
+) -> list[str]:
+    places = {path for job in others.values() for path in _places_of(job)}
+    outputs = {path for job in others.values() for path in job["outputs"]}
+    lines = [
+        f"{change['path']}: {change['what']}"
+        for change in changes
+        if change["folder"] not in places and not _lies_in(change["folder"], outputs)
+    ]
+    for path in put_back:
+        writers = (name for name, job in others.items() if _may_write(job, path))
+        lines += [f"{path}: the file was changed, and job {name} may write there too" for name in writers][:1]
+    return lines
+
+
+def _places_of(job: JobFolders) -> list[str]:
+    return [*job["working"], *job["written"], *job.get("places", ())]
+
+
+def _may_write(job: JobFolders, path: str) -> bool:
+    if not job["working"]:  # nothing is known of the job, so nothing can be ruled out
+        return True
+    if dirname(path) in (*_places_of(job), *job["named"]) or path in job["named"]:
+        return True
+    return any(is_within(path, output) for output in job["outputs"])
+
+
+def _lies_in(path: str, folders: Collection[str]) -> bool:
+    while path:
+        if path in folders:
+            return True
+        path = path.rpartition("/")[0]
+    return False

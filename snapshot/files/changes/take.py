@@ -1,0 +1,278 @@
+"""Records a job's footprint: the entries of the folders in which it may write, as they were in the pause.
+
+Nothing is listed in the pause. The folders are listed right after it, and what has changed again by then is
+recorded as unknown, so that a restore counts it as changed. Only a deletion would leave no trace, so a job
+that goes on is also listed before the pause.
+"""
+
+from __future__ import annotations
+
+import heapq
+import os
+import stat
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from posixpath import basename, dirname
+from typing import TYPE_CHECKING
+
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.changes import footprint, harmless, listing
+from cw_snapshot.snapshot.files.changes.footprint import FOLDER, SKIPPED, UNKNOWN_TIME, RecordedEntry
+from cw_snapshot.snapshot.files.changes.listing import FolderListing
+from cw_snapshot.snapshot.files.changes.tops import FootprintTops, JobPaths, find_tops
+from cw_snapshot.snapshot.files.changes.walk import FolderWalk, WalkedFolders
+from cw_snapshot.snapshot.files.contents import NODE_LOCAL, devices_below
+from cw_snapshot.snapshot.files.records import is_within
+from cw_snapshot.snapshot.files.take.mtimes import SECOND
+from cw_snapshot.snapshot.files.take.required_paths import birth_time
+from cw_snapshot.snapshot.files.temporary.memory_search import NameSearch
+from cw_snapshot.snapshot.kernel.access.trusted_paths import lstat_path, open_path
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import FootprintJson, ListedFolderJson
+
+MOST_DIGESTS = 512
+MOST_DIGESTED_BYTES = 32 << 20
+_DIGEST_SECONDS = 3
+_MOST_SEARCHED_NAMES = 256
+_SEARCH_BYTES = 2 << 30
+_MOST_UNFINISHED = 64
+
+
+@dataclass(frozen=True, slots=True)
+class FootprintScope:
+    """What only the caller of a take knows."""
+
+    skipped: Collection[str] = ()
+    """Our own folders, such as the state directory."""
+    only_local: bool = False
+    """Whether to list only this node's file systems, since another tree lists the shared ones."""
+    nodes: Sequence[str] = ()
+    """As for `listing.without_nodes`."""
+
+
+class TakenFootprint:
+    """Records the footprint of one tree, with the credentials of its user.
+
+    :param began: when the job started, in seconds since 1970.
+    :param is_stored: says whether the snapshot stores a path with all below it, as a temporary folder.
+    """
+
+    def __init__(
+        self, scope: FootprintScope, access: OwnerAccess, began: float, is_stored: Callable[[str], bool]
+    ) -> None:
+        self._scope = scope
+        self._access = access
+        self._root = access.root
+        self._began = began
+        self._began_ns = int(began * SECOND)
+        self._is_stored = is_stored
+        self._local_devices = devices_below(self._root, NODE_LOCAL)
+        self._before_pause = WalkedFolders()
+        self._stopped_ns: int | None = None
+        self.last_write: tuple[str, float] | None = None
+        """After :meth:`record`: the closed file that was written last since the job began, and when, in
+        seconds since 1970. If the job goes on writing such files, it can't resume after a node's death.
+        """
+
+    def list_before_pause(self, job: JobPaths) -> None:
+        """Call it if the job will go on."""
+        _, self._before_pause = self._access.call(partial(self._walk, job))
+
+    def record(
+        self, job: JobPaths, pids: Collection[int], stopped_at: float | None, *, may_write_later: bool
+    ) -> FootprintJson:
+        """Return the footprint. Call it right after the pause.
+
+        :param pids: the processes that have the job's memory as it was in the pause.
+        :param stopped_at: a time within the pause; None if the job is still stopped.
+        :param may_write_later: whether the job goes on, or runs its handler after the take.
+        """
+        self._stopped_ns = None if stopped_at is None else int(stopped_at * SECOND)
+        tops, walked = self._access.call(partial(self._walk, job))
+        listings = walked.single | walked.listed
+        entries = self._access.call(
+            lambda: {path: self._entries(path, folder, walked) for path, folder in listings.items()}
+        )
+        self._note_last_write(entries, listings, job)
+        places, perhaps = self._places(tops, walked, entries, pids)
+        # What has not changed in the second half of the job's life is taken for a data set that it has made.
+        recently = (self._began_ns + time.time_ns()) // 2
+        unfinished = [path for path, ctime_ns in walked.unlisted.items() if ctime_ns >= recently]
+        return {
+            "began_ns": max(0, self._began_ns),
+            "may_write_later": may_write_later,
+            "tops": tops.working,
+            "home": tops.home,
+            "declared": tops.declared,
+            "named": tops.named,
+            "places": places,
+            "perhaps": perhaps,
+            "folders": [self._folder_json(path, listings[path], entries[path], walked) for path in entries],
+            "digests": self._access.call(partial(self._digests, entries, listings)),
+            "needed": self._access.call(partial(self._local_folders, walked, tops)),
+            "unfinished": unfinished[:_MOST_UNFINISHED],
+        }
+
+    def _is_skipped(self, path: str) -> bool:
+        return any(is_within(path, folder) for folder in self._scope.skipped) or self._is_stored(path)
+
+    def _walk(self, job: JobPaths) -> tuple[FootprintTops, WalkedFolders]:
+        devices = self._local_devices if self._scope.only_local else None
+        tops = find_tops(job, self._root, self._began, self._is_skipped, devices)
+        walk = FolderWalk(self._root, tops.harmless, self._began_ns, self._is_skipped, devices)
+        return tops, walk.run([*tops.working, *tops.written], tops.ctimes, tops.single_names)
+
+    def _is_later(self, entry: os.stat_result) -> bool:
+        """Return whether an entry may have changed after the pause began."""
+        if self._stopped_ns is None:
+            return False
+        # Lustre keeps only whole seconds.
+        rounding = SECOND if entry.st_ctime_ns % SECOND == 0 else 0
+        return entry.st_ctime_ns + rounding > self._stopped_ns
+
+    def _was_made_later(self, path: str) -> bool:
+        with suppress(OSError), open_path(path, self._root) as folder:
+            return (birth_time(folder) or 0) * SECOND > (self._stopped_ns or 0)
+        return False
+
+    def _entries(self, path: str, folder: FolderListing, walked: WalkedFolders) -> dict[str, RecordedEntry]:
+        """Return the entries that a folder had in the pause, as far as they are known."""
+        entries = {}
+        for name, entry in folder.entries.items():
+            mtime_ns = UNKNOWN_TIME if self._is_later(entry) else entry.st_mtime_ns
+            if not stat.S_ISDIR(entry.st_mode):
+                is_new = entry.st_ctime_ns >= self._began_ns  # an older file is no temporary one of the job
+                is_skipped = is_new and self._is_skipped(f"{path}/{name}")
+                entries[name] = RecordedEntry(SKIPPED if is_skipped else entry.st_size, mtime_ns)
+                continue
+            subfolder = f"{path}/{name}"
+            if subfolder in walked.harmless:
+                continue
+            if subfolder not in walked.listed and subfolder not in walked.unlisted:
+                entries[name] = RecordedEntry(SKIPPED, 0)
+            elif mtime_ns != UNKNOWN_TIME or not self._was_made_later(subfolder):
+                entries[name] = RecordedEntry(FOLDER, mtime_ns)
+        earlier = self._before_pause.listed.get(path) or self._before_pause.single.get(path)
+        if earlier and self._is_later(folder.stat):
+            for name in earlier.entries.keys() - folder.entries.keys():
+                subfolder = f"{path}/{name}"
+                if subfolder not in self._before_pause.harmless and not self._is_skipped(subfolder):
+                    entries[name] = RecordedEntry(0, UNKNOWN_TIME)
+        return entries
+
+    def _folder_json(
+        self, path: str, folder: FolderListing, entries: dict[str, RecordedEntry], walked: WalkedFolders
+    ) -> ListedFolderJson:
+        document: ListedFolderJson = {"path": path, "entries": footprint.pack(entries)}
+        if folder.stat.st_dev in self._local_devices:
+            document["identity"] = folder.identity
+        if folder.data_sets:
+            document["data_sets"] = folder.data_sets
+            earlier = self._before_pause.listed.get(path)
+            if self._is_later(folder.stat):  # its names may be from after the pause
+                document["data_sets"] = dict.fromkeys(folder.data_sets, "") | (earlier or folder).data_sets
+        if path not in walked.listed:
+            document["only"] = list(folder.names)
+        return document
+
+    def _local_folders(self, walked: WalkedFolders, tops: FootprintTops) -> list[str]:
+        """Return the unlisted tops on the node's own disks. Nothing else would show that a node lacks one."""
+        paths = []
+        for path in walked.unlisted.keys() & {*tops.working, *tops.written, *tops.named}:
+            with suppress(OSError):
+                if lstat_path(path, self._root).st_dev in self._local_devices:
+                    paths.append(path)
+        return paths
+
+    def _digests(
+        self, entries: dict[str, dict[str, RecordedEntry]], listings: dict[str, FolderListing]
+    ) -> dict[str, str]:
+        """Hash the newest files, which a script's second run is likeliest to write again.
+
+        A file that names nodes of the job gets a second digest without them, after a space.
+        """
+        files = [
+            (listings[path].entries[name], f"{path}/{name}")
+            for path, folder in entries.items()
+            for name, entry in folder.items()
+            if entry.size >= 0 and entry.mtime_ns != UNKNOWN_TIME
+        ]
+        digests = {}
+        bytes_left = MOST_DIGESTED_BYTES
+        deadline = time.monotonic() + _DIGEST_SECONDS
+        for listed, path in heapq.nlargest(MOST_DIGESTS, files, key=lambda file: file[0].st_ctime_ns):
+            if bytes_left <= 0 or time.monotonic() > deadline:
+                break
+            if listed.st_size > listing.WHOLE_DIGEST_BYTES and listed.st_dev not in self._local_devices:
+                continue
+            content = listing.content_of(path, self._root)
+            with suppress(OSError):
+                if content is not None and lstat_path(path, self._root).st_ctime_ns == listed.st_ctime_ns:
+                    bytes_left -= len(content)
+                    variants = dict.fromkeys([content, listing.without_nodes(content, self._scope.nodes)])
+                    digests[path] = " ".join(map(listing.digest_of, variants))
+        return digests
+
+    def _note_last_write(
+        self, entries: dict[str, dict[str, RecordedEntry]], listings: dict[str, FolderListing], job: JobPaths
+    ) -> None:
+        held = set(job.written)
+        writes = [
+            (listings[path].entries[name].st_mtime, f"{path}/{name}")
+            for path, folder in entries.items()
+            for name, entry in folder.items()
+            if entry.size >= 0
+            and entry.was_written_since(self._began_ns)
+            and name in listings[path].entries
+            and f"{path}/{name}" not in held
+            and not harmless.is_pointer(path, name, listings[path].names)
+            and not harmless.is_table_of_metrics(path, name, listings[path].names)
+        ]
+        if writes:
+            written_at, path = max(writes)
+            self.last_write = path, written_at
+
+    def _places(
+        self,
+        tops: FootprintTops,
+        walked: WalkedFolders,
+        entries: dict[str, dict[str, RecordedEntry]],
+        pids: Collection[int],
+    ) -> tuple[list[str], list[str]]:
+        """Return the folders in which the job writes, and those of which that could not be decided.
+
+        A job may compute a folder's name, and close each file there. So a folder that has changed since the
+        job began counts if the job has its name in memory, and the names of the folders above it.
+        """
+        evident = {*tops.working, *tops.written}
+        all_tops = {*evident, *tops.ctimes}
+        changed = [
+            path
+            for path, folder in walked.listed.items()
+            if path not in all_tops
+            and (
+                folder.stat.st_ctime_ns >= self._began_ns
+                or any(entry.was_written_since(self._began_ns) for entry in entries[path].values())
+            )
+        ]
+        names_by_path = {path: _names_below(all_tops, path) for path in changed}
+        names = list(dict.fromkeys(name for below in names_by_path.values() for name in below))
+        search = NameSearch(names[:_MOST_SEARCHED_NAMES], _SEARCH_BYTES)
+        is_complete = search.search_memory(pids)
+        absent = set(names[:_MOST_SEARCHED_NAMES]) - search.known if is_complete else set()
+        found = {path for path, below in names_by_path.items() if search.known.issuperset(below)}
+        undecided = {path for path, below in names_by_path.items() if absent.isdisjoint(below)}
+        return sorted(evident | found), sorted(undecided - found)
+
+
+def _names_below(tops: Collection[str], path: str) -> list[str]:
+    """Return the names on the way from the nearest of `tops` to a folder below it."""
+    names = []
+    while path not in tops and path != "/":
+        names.append(basename(path))
+        path = dirname(path)
+    return names

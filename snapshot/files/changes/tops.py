@@ -1,0 +1,150 @@
+"""Chooses the folders at which a take begins to list. Call it as the job's user."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from posixpath import basename, dirname, join
+
+from cw_snapshot.snapshot.files.changes import harmless
+from cw_snapshot.snapshot.files.changes.harmless import HarmlessFiles
+from cw_snapshot.snapshot.files.container.areas import is_wrapped_pod
+from cw_snapshot.snapshot.files.later import folders, mentions
+from cw_snapshot.snapshot.files.later.moves import real_folder, writable_mounts
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES
+from cw_snapshot.snapshot.files.take.required_paths import birth_time
+from cw_snapshot.snapshot.files.temporary.locations import environment_of, has_batch_job_id
+from cw_snapshot.snapshot.files.temporary.scratch import arguments_of
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, resolve, stat_path
+
+_MOST_PROCESSES = 32
+_MOST_PATTERNS = 64
+_LONGEST_NAME = 255
+
+
+@dataclass(frozen=True, slots=True)
+class JobPaths:
+    """What /proc shows of the paths that a tree may use."""
+
+    working: Sequence[str]
+    commands: Sequence[Sequence[str]]
+    variables: Mapping[str, str]
+    path_variables: Mapping[str, str]
+    """Those of its variables that are paths."""
+    written: Sequence[str]
+    """The files that it has open for writing, or locked."""
+
+
+def job_paths(pids: Sequence[int], path_variables: Mapping[str, str], written: Sequence[str]) -> JobPaths:
+    """Read the working folders, commands and variables of a running tree's processes."""
+    environments = list(filter(None, map(environment_of, pids[:_MOST_PROCESSES])))
+    return JobPaths(
+        working=list(dict.fromkeys(variables["PWD"] for variables in environments)),
+        commands=list(map(arguments_of, pids[:_MOST_PROCESSES])),
+        variables={name: text for variables in environments for name, text in variables.items()},
+        path_variables=path_variables,
+        written=written,
+    )
+
+
+@dataclass(slots=True)
+class FootprintTops:
+    """Real paths. The job's own are those in `working`, `written` and `named`."""
+
+    working: list[str]
+    """The job's working and output folders."""
+    declared: list[str]
+    home: str
+    written: list[str] = field(default_factory=list)
+    """The folders of its open files."""
+    named: list[str] = field(default_factory=list)
+    """The folders in its arguments, and those that it has made or that are named like an output."""
+    ctimes: dict[str, int] = field(default_factory=dict)
+    """Of the `named` folders, and of a pod's volumes."""
+    single_names: dict[str, list[str]] = field(default_factory=dict)
+    """By their folders, the other paths among its arguments. They need not exist."""
+
+    @property
+    def harmless(self) -> HarmlessFiles:
+        return HarmlessFiles(self.declared, self.working, self.home)
+
+
+def find_tops(
+    job: JobPaths, root: Root, began: float, is_skipped: Callable[[str], bool], devices: set[int] | None
+) -> FootprintTops:
+    """:param began: when the job started, in seconds since 1970.
+    :param is_skipped, devices: as for `FolderWalk`.
+    """
+
+    def may_list(path: str) -> bool:
+        is_nobodys = path in ("", *folders.NOBODYS) or path.startswith((*KERNEL_FS_PREFIXES, "/run/"))
+        with suppress(OSError):
+            is_in_scope = not is_nobodys and (devices is None or stat_path(path, root).st_dev in devices)
+            return is_in_scope and not is_skipped(path)
+        return False
+
+    def real_folders(paths: Iterable[str]) -> list[str]:
+        return list(filter(may_list, dict.fromkeys(real_folder(path, root) for path in dict.fromkeys(paths))))
+
+    from_command = folders.of_commands(job.working, job.commands)
+    tops = FootprintTops(
+        working=real_folders([*from_command["working"], *from_command["outputs"]]),
+        declared=_declared(job, root),
+        home=real_folder(job.variables.get("HOME", "/"), root),
+    )
+    harmless_files = tops.harmless
+    links = mentions.links_in(from_command["working"], root)
+    outputs = [link for link in links if folders.OUTPUT_NAME.fullmatch(link)]
+    outputs += (path for name, path in job.path_variables.items() if _is_output(name, path, job, root, began))
+
+    def without_harmless(paths: Iterable[str]) -> list[str]:
+        return [path for path in real_folders(paths) if not harmless_files.has_folder(path)]
+
+    tops.written = without_harmless(map(dirname, job.written))
+    tops.named = without_harmless([*from_command["named"], *outputs])
+    # A pod's script may be the only thing that names its volume.
+    volumes = writable_mounts(root) if is_wrapped_pod(root) and not from_command["outputs"] else []
+    for path in (*tops.named, *without_harmless(volumes)):
+        with suppress(OSError):
+            tops.ctimes[path] = stat_path(path, root).st_ctime_ns
+    for path in dict.fromkeys([*from_command["named"], *outputs, *links]):
+        folder, name = _real_place(path, root)
+        if folder and not is_skipped(join(folder, name)) and not harmless_files.has_folder(folder):
+            tops.single_names.setdefault(folder, []).append(name)
+    return tops
+
+
+def _declared(job: JobPaths, root: Root) -> list[str]:
+    """Return the owner's patterns of harmless files, and the folders that its variables declare as caches."""
+    patterns = [pattern.strip() for pattern in job.variables.get(harmless.VARIABLE, "").split(":")]
+    caches = (path for name, path in job.path_variables.items() if harmless.CACHE_VARIABLE.fullmatch(name))
+    real_caches = (real_folder(path, root) or path for path in caches)
+    return list(filter(None, [*patterns, *real_caches]))[:_MOST_PATTERNS]
+
+
+def _is_output(name: str, path: str, job: JobPaths, root: Root, began: float) -> bool:
+    """Return whether a variable leads to a place of this job's, unlike $SCRATCH, which all jobs have."""
+    if folders.OUTPUT_NAME.fullmatch(name) or has_batch_job_id(path, job.variables):
+        return True
+    with suppress(OSError, ValueError), open_path(path, root) as handle:
+        if stat.S_ISREG(handle.stat.st_mode):
+            return handle.stat.st_mtime >= began
+        # NFS reports no creation time, but the folders of all jobs, such as $SCRATCH, lie there too.
+        return (birth_time(handle) or 0) >= began
+    return False
+
+
+def _real_place(path: str, root: Root) -> tuple[str, str]:
+    """Return the real folder and the name of a path that is a file or does not exist; else empty texts."""
+    with suppress(OSError, ValueError):
+        path = resolve(path, root)
+    folder = real_folder(dirname(path), root)
+    name = basename(path)
+    is_kernels = f"{folder}/".startswith((*KERNEL_FS_PREFIXES, "/dev/", "/run/")) or folder == "/"
+    if is_kernels or real_folder(path, root) or len(os.fsencode(name)) > _LONGEST_NAME:
+        return "", ""
+    return folder, name
