@@ -107,7 +107,7 @@ def test_rows_that_another_program_has_appended_are_not_cut_off(engine, lasting,
 
 
 def test_another_known_job_excuses_a_change_in_its_own_place_only(engine, lasting, lose_work):
-    writer = "import itertools, time\nfor n in itertools.count(): open(f'out/seed-27/{n}.txt', 'w'); time.sleep(0.1)"
+    writer = "import time\nfor n in range(9999): open(f'out/seed-27/{n}.txt', 'w'); time.sleep(0.1)"
     for folder in ("out", "out/seed-27"):
         (lasting / folder).mkdir()
         shutil.chown(lasting / folder, "nobody")
