@@ -69,7 +69,7 @@ def handle_ended(caller: StandbyClient) -> None:
         send(caller.connection, "again")
         return
     elif _starts_anew(caller, view):
-        caller.log(f"{caller.job} has failed while it repeated work, and starts from the beginning")
+        caller.log(f"{caller.job} has failed soon after it was resumed, and starts from the beginning")
         _end_for_eviction(caller, view.record, is_saved=False)
         return
     else:
@@ -131,12 +131,12 @@ def _starts_anew(caller: StandbyClient, view: JobView) -> bool:
     exit_code = os.WEXITSTATUS(wait_status) if os.WIFEXITED(wait_status) else -os.WTERMSIG(wait_status)
     if not (caller.request.run and is_own_exit(exit_code)):
         return False
-    # We never make a pod, so its twin had got one too. A lost peer has made the container stay already.
-    if not lost_work.own_failure(view, would_have_restarted=True, has_lost_node=False).starts_anew:
+    # A lost peer has made the container stay already.
+    if not lost_work.is_on_trial(view):
         return False
     from cw_snapshot.coordinator.standby.unchanged import run_notes  # slow to import
 
-    return run_notes.note_failure_in_repeated_work(caller)
+    return run_notes.note_failure_on_trial(caller)
 
 
 def _stays(caller: StandbyClient, record: JobRecord) -> bool:

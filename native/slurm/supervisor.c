@@ -166,8 +166,10 @@ static void on_end(int status)
 			poll(&agent, 1, (int)(UNTIL_RECEIPT * 1000));
 		close_fd(&agent.fd);
 	}
-	/* A task may have failed because of its restore, or because a take has made the GPU's driver end it. */
-	int may_be_our_fault = state == RESTORED || (has_gpus && agents_mark() != UNKNOWN);
+	/* A task may have failed because of its restore, or because a take has made the GPU's driver end it.
+	 * A script may have failed because of the restore of a step. */
+	int may_have_resumed = state == RESTORED || (task->is_batch && !task->container && task->restarts > 0);
+	int may_be_our_fault = may_have_resumed || (has_gpus && agents_mark() != UNKNOWN);
 	int may_return = slurms_terms ? slurms_terms == 1 && has_agent : may_be_our_fault && status;
 	if (!is_saved && !may_return)
 		cw_end_with(status);

@@ -116,6 +116,23 @@ def test_a_resumed_job_that_fails_in_repeated_work_starts_anew_in_its_pod(node, 
     assert node.documents.runs()[0].generation.anew_cause == "failed-repeating-work"
 
 
+def test_a_job_that_fails_after_a_save_starts_anew_once_in_a_new_container(node):
+    script = "mkdir /tmp/own || exit 9; echo started; until [ -e /data/end ]; do sleep 0.1; done; exit 3"
+    job = node.job(1, ["sh", "-c", script])
+    pod, box = node.start("first", job)
+    node.wait_for_adoption()
+    assert node.evict(pod, box) == 143, box.logs()
+    pod, resumed = node.start("second", job)
+    resumed.await_log("goes on from")
+    (node.data / "end").touch()
+    assert resumed.wait() == 143, resumed.logs()
+    assert node.documents.runs()[0].generation.anew_cause == "failed-repeating-work"
+
+    node.api.remove(pod)
+    _, last = node.start("third", job)
+    assert (last.wait(), last.logs()) == (3, "started\n")
+
+
 def test_a_deleted_job_gets_its_signal_and_is_no_longer_taken(node, engine):
     script = "trap 'echo stopping' TERM; trap 'exit 7' ALRM; while :; do sleep 0.1; done"
     job = node.job(1, ["sh", "-c", script], terminationGracePeriodSeconds=300)

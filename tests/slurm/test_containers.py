@@ -102,7 +102,7 @@ def submit_spread(site, scripts: dict[str, str | list[str]]) -> dict[str, str]:
     return jobs
 
 
-def preempt(site, jobs: dict[str, str], in_the_queue=lambda: None) -> None:
+def preempt(site, jobs: dict[str, str], in_the_queue=lambda: None, requeued_again=()) -> None:
     """Move each job to the next node, and let it end. Each runs `count.py` with its name."""
     for name, job in jobs.items():
         wait_adopted(site, job, f"{name}0")
@@ -116,6 +116,9 @@ def preempt(site, jobs: dict[str, str], in_the_queue=lambda: None) -> None:
         site.slurm.run("scontrol", "update", f"JobId={job}", f"ReqNodeList={following}")
     site.slurm.run("scancel", *urgent)
     site.restart(*jobs.values())
+    for job in requeued_again:
+        site.wait("it needs a new container", lambda job=job: site.slurm.facts(job)["Restarts"] == "2", 120)
+        site.restart(job)
     for name, job in jobs.items():
         site.wait_counting(job, f"{name}0")
     for name, job in jobs.items():
@@ -162,7 +165,7 @@ def test_jobs_resume_with_their_files_unless_the_image_has_changed(site, contain
 
 
 def test_a_snapshot_gives_a_container_nothing_of_roots(site, containers):
-    """P8. The third job shares the preemption: its restore is refused, and must leave its new root whole."""
+    """P8. The third job shares the preemption: its restore fails, so it starts anew in a new container."""
     closed = site.folder / "closed"
     closed.mkdir(0o700, exist_ok=True)
     secret = closed / "secret"
@@ -193,7 +196,7 @@ def test_a_snapshot_gives_a_container_nothing_of_roots(site, containers):
     unpack = f"{site.folder}/containers/unsquashfs -processors 1 -no-xattrs -d {root} {containers.sqsh}"
     site.type(f"{unpack}; ln -s {closed} {root}/var/data; chown -hR {USER}: {root}", "n2")
 
-    preempt(site, jobs)
+    preempt(site, jobs, requeued_again=[jobs["renamed"]])
     assert [closed.stat().st_ctime_ns, secret.stat().st_ctime_ns] == before
     assert secret.read_text() == "root's"
     uid = pwd.getpwnam(USER).pw_uid

@@ -147,6 +147,38 @@ def test_handlers_run_after_a_save_that_needs_no_runner(site):
     assert requeues.result == requeues_twin.result == leaves.result * 2
 
 
+def test_a_job_that_fails_after_a_save_gets_its_twins_start_once(site):
+    """None has checkpoints or has lost work. The step or the script fails on another node than its first."""
+    step = "srun bash -c 'echo >>{0}.starts; old=$(hostname); python3 count.py {0}; {1}'"
+    scripts = {
+        "step": step.format("step", "[ $old = $(hostname) ]"),
+        "script": step.format("script", "echo $old >host") + "\n[ $(cat host) = $(hostname) ]",
+        "bug": step.format("bug", "exit 3"),
+    }
+    jobs = {name: site.submit(script, "--nodelist=n1") for name, script in scripts.items()}
+    for name, job in jobs.items():
+        site.wait_counting(job, f"{name}0")
+        site.wait_adopted(f"{job}.0")
+    site.preempt("n1")
+    for name, job in jobs.items():
+        site.wait(f"{name} is requeued", lambda job=job: site.slurm.state(job) == "PENDING", 240)
+        site.slurm.run("scontrol", "update", f"JobId={job}", "ReqNodeList=n2")
+    site.restart(*jobs.values())
+    for name, job in jobs.items():
+        site.wait_counting(job, f"{name}0")
+        assert len(site.runs(job, f"{name}0")) == 1
+        (site.home / f"{name}.end").touch()
+    for name, job in jobs.items():
+        site.wait(f"{name} is requeued again", lambda job=job: site.slurm.facts(job)["Restarts"] == "2")
+    site.restart(*jobs.values())
+
+    ends = {name: site.finish(job) for name, job in jobs.items()}
+    assert ends == {"step": ("COMPLETED", "0:0"), "script": ("COMPLETED", "0:0"), "bug": ("FAILED", "3:0")}
+    for name, job in jobs.items():
+        assert (site.home / f"{name}.starts").read_text() == "\n\n"
+        assert site.output(job).count("because it has failed after it was resumed") == 1
+
+
 def test_after_a_failed_save_the_jobs_own_checkpoint_wins_over_an_old_snapshot(site):
     ours, twin = twins(site, REQUEUES)
     site.take(f"{ours.id}.0")
@@ -218,7 +250,7 @@ def test_a_resumed_job_that_deletes_a_checkpoint_twice_starts_once_from_the_top(
     run_to_the_end(site, ours, twin)
 
     assert "FileNotFoundError" in site.output(ours.id)
-    assert "before it had regained" in site.output(ours.id)
+    assert "failed after it was resumed" in site.output(ours.id)
     assert ours.result == twin.result is not None
     assert state_of(ours) == state_of(twin) == "COMPLETED"
     first_steps = {run: int(step) for run, step in reversed(ours.lines())}

@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, has_en
 
 LONGEST_INIT = 1800
 """The seconds for which init containers may hold up a restore. One may wait for a rank that waits for it."""
+_REPLACE_STATUS = 143
 
 
 def census_of(pods: Sequence[Any], jobs: Sequence[Any], now: float) -> PodCensus:
@@ -109,6 +110,9 @@ def _exits(pod: Any, reason: str) -> Iterator[float]:
             continue
         for state in ("state", "lastState"):
             termination = container.get(state, {}).get("terminated", {})
+            # A pod exits so for a new container. If that is the job's own status, its driver is told.
+            if termination.get("exitCode") == _REPLACE_STATUS:
+                continue
             if termination.get("reason") == reason and termination.get("finishedAt"):
                 yield _seconds(termination["finishedAt"])
 

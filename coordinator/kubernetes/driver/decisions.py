@@ -55,7 +55,7 @@ class PodStart(StrEnum):
     RESUME = "resume"
     """Wait for the agent's restore."""
     OVER = "over"
-    """The run's owner has ended it, or allows the command no second start."""
+    """The run's owner has ended it or allows the command no second start, or that needs a new container."""
 
 
 @dataclass(frozen=True, slots=True)

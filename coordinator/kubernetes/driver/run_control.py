@@ -233,6 +233,11 @@ class PodRunControl:
             once=reason.code,
         )
 
+    def report_changed_container(self, pod: AskingPod) -> None:
+        text = "A restore has changed this container's files. It exits, so that a new one starts the command."
+        _log.info("pod %s/%s: %s", pod.namespace, pod.name, text)
+        post_event(self.api, pod.namespace, pod.name, EventReason.STARTED_ANEW, text, once="changed")
+
     def is_uninstalled(self) -> bool:
         """Return whether the namespace with the runs' records is deleted.
 

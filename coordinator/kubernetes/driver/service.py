@@ -52,6 +52,7 @@ from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal, question_seconds
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
+from cw_snapshot.snapshot.files.container.restore_marks import was_changed
 from cw_snapshot.snapshot.files.container.volumes.marks import declare_volumes
 from cw_snapshot.snapshot.files.library_builds import BUILDS, CURRENT, LibraryBuilds
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
@@ -198,6 +199,9 @@ class PodDriver:
         record = order.record
         if order.answer is not PodStart.WAIT and not pod.run:
             _log.info("pod %s/%s: %s %s", pod.namespace, pod.name, order.answer, record.job if record else "")
+        if pod.run and order.answer in (PodStart.RUN, PodStart.PLAIN) and _was_changed(pid):
+            self.control.report_changed_container(pod)
+            return PodStart.OVER, _options(record, order.rank) if record else []
         has_no_wrapper = pod.must_be_first_process and order.answer in (PodStart.RUN, PodStart.RESUME)
         if order.answer is PodStart.PLAIN or has_no_wrapper:
             return _unprotected_start(pod), []
@@ -238,6 +242,11 @@ class PodDriver:
         )
         mounted = mounted_files(pid, Path(WRAPPED_POD_MOUNT), self.settings)
         return apply_plan(plan_launch(options, environment), options.labels, mounted)
+
+
+def _was_changed(pid: int) -> bool:
+    """Return whether a restore has changed a container's files, so that its command must not start there."""
+    return was_changed(ContainerRoot(pid))
 
 
 def _has_gpu_devices(pid: int) -> bool:

@@ -54,6 +54,7 @@ class OutcomeCause(StrEnum):
     RECORD_LOST = "record-lost"
     """The cluster store was emptied or restored, and the snapshot alone does not show that it is current."""
     FAILED_REPEATING_WORK = "failed-repeating-work"
+    """It has failed after it was resumed, also if it had no work to repeat (`OwnFailure`)."""
 
 
 def _from_to(first: OutcomeCause, last: OutcomeCause) -> list[OutcomeCause]:

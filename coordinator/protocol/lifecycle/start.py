@@ -16,6 +16,9 @@ MOST_RESTORE_FAILURES = 2
 """How many restores may fail. More than one, since the first may have failed only because an agent died."""
 LONGEST_UPGRADE = 3600.0
 """For so many seconds, a job waits for nodes of another version on top of its `resume_wait`."""
+SLOWDOWN_FACTOR = 1.5
+"""Repeating lost work may take so many times as long as before, since caches are cold."""
+_TRIAL_SECONDS = 600.0
 _LATE_SECONDS = 60.0
 """A take may begin this late and not count as missed, as when it has waited for another job's."""
 _SENT_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
@@ -29,6 +32,11 @@ class StartAnew:
     cause: OutcomeCause
     why: str
     """For the job's owner; it continues the words "because"."""
+
+
+FAILED_AFTER_RESUME = StartAnew(
+    OutcomeCause.FAILED_REPEATING_WORK, "it has failed after it was resumed, perhaps because of that"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,23 +112,29 @@ def is_own_exit(exit_code: int) -> bool:
     return exit_code != 0 and -exit_code not in _SENT_SIGNALS and exit_code - 128 not in _SENT_SIGNALS
 
 
+def trial_end(resumed_at: float, lost_seconds: float) -> float:
+    """Return until when a job's failure may be due to its restore: while it repeats work, and a while after.
+
+    :param lost_seconds: the work that it had done after its snapshot; 0 after a save.
+    """
+    return resumed_at + SLOWDOWN_FACTOR * lost_seconds + _TRIAL_SECONDS
+
+
 @dataclass(frozen=True, slots=True)
 class OwnFailure:
     """What is known about a resumed job that has exited with an error."""
 
-    is_repeating_work: bool
-    """It has not yet regained the work that it had lost since its snapshot."""
+    is_on_trial: bool
+    """It has failed before its `trial_end`, or at something that a restore can't renew."""
     would_have_restarted: bool
     """Its scheduler would have started it again without us, after the end from which it was resumed."""
-    has_lost_node: bool
 
     @property
     def starts_anew(self) -> bool:
         """Whether the job gets the start from the top that its twin has had.
 
-        The restore may have caused the failure: the job may delete a checkpoint for the second time, for
-        example. This happens at most once, since a job that has started from the top repeats no work.
+        The restore may have caused the failure, as by a reset connection, an expired token, or a file that
+        the job deletes for the second time. Nothing tells that from a bug. This happens once for each
+        interruption, since a job that has started from the top is not resumed.
         """
-        if self.has_lost_node:  # a rank has only lost its peer, so the snapshot is as good as before
-            return False
-        return self.is_repeating_work and self.would_have_restarted
+        return self.is_on_trial and self.would_have_restarted

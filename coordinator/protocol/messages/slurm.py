@@ -57,6 +57,8 @@ class WrappedTask(TypedDict):
     """The id under which the node has recorded it as a tree; only for rank 0."""
     has_own_paths: NotRequired[bool]
     """Whether it is in a container that has a folder of the node at another path; only while it waits."""
+    has_writable_image: NotRequired[bool]
+    """Whether it is in a container into which a restore writes; only while it waits."""
     container: NotRequired[InnerWrapper]
     """Set if the task's command has started Apptainer. `pid`, `starttime` and `tether` are then those of the
     wrapper inside, and `command`, `folder` and `variables` remain those of Slurm's task.

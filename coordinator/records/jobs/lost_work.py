@@ -3,7 +3,7 @@
 That *lost work* is what the job had done between the snapshot and its end. It had succeeded the first time.
 So the likely cause of a failure now is a file that the job had made or deleted then, which no restore undoes.
 
-A restore calls `note`. After the tree has ended, `findings` and `own_failure` compare the time of its end
+A restore calls `note`. After the tree has ended, `findings` and `is_on_trial` compare the time of its end
 with that note.
 """
 
@@ -16,18 +16,15 @@ from typing import TypedDict
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure
+from cw_snapshot.coordinator.protocol.lifecycle.start import SLOWDOWN_FACTOR, trial_end
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
 from cw_snapshot.coordinator.records.jobs.local import LOST_WORK, JobRecord, JobState, JobView
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 
 CODE = "failed-repeating-work"
-_SLOWDOWN_FACTOR = 1.5
-_EXTRA_SECONDS = 10
-"""Repeating the work may take `_SLOWDOWN_FACTOR` times as long as before, since caches are cold, plus these
-seconds, which a launcher needs to exit.
-"""
+_EXIT_SECONDS = 10
+"""What a launcher needs to exit."""
 _STOP_EXIT_CODES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
 _LostWorkJson = TypedDict("_LostWorkJson", {"version": int, "from": float, "seconds": float, "entries": str})
 
@@ -55,37 +52,37 @@ def note(record: JobRecord, seconds: float, entries: str) -> None:
 
     :param entries: a text that names the files and folders that the job had made after its snapshot.
     """
-    if seconds:
-        document: _LostWorkJson = {
-            "version": 1,
-            "from": runtime.time(),
-            "seconds": seconds,
-            "entries": entries,
-        }
-        with dropping(OSError):  # no reason to fail a restore
-            write_json(Path(record.status).with_name(LOST_WORK), document, durable=False)
+    document: _LostWorkJson = {"version": 1, "from": runtime.time(), "seconds": seconds, "entries": entries}
+    with dropping(OSError):  # no reason to fail a restore
+        write_json(Path(record.status).with_name(LOST_WORK), document, durable=False)
+
+
+def _read(view: JobView) -> _LostWorkJson | None:
+    with dropping(StateDamagedError, OSError):
+        lost_work: _LostWorkJson | None = read_json(Path(view.record.status).with_name(LOST_WORK))
+        return lost_work
+    return None
 
 
 def _unregained(view: JobView) -> _LostWorkJson | None:
     """Return the note of a tree that has ended, or is ending, before it had regained its lost work."""
-    with dropping(StateDamagedError, OSError, KeyError, TypeError, ValueError):
-        lost_work: _LostWorkJson | None = read_json(Path(view.record.status).with_name(LOST_WORK))
-        if not lost_work:
+    lost_work = _read(view)
+    with dropping(KeyError, TypeError):
+        if not (lost_work and lost_work["seconds"]):
             return None
         seconds_since_restore = (ended_at(view) or runtime.time()) - lost_work["from"]
-        if seconds_since_restore <= _SLOWDOWN_FACTOR * lost_work["seconds"] + _EXTRA_SECONDS:
+        if seconds_since_restore <= SLOWDOWN_FACTOR * lost_work["seconds"] + _EXIT_SECONDS:
             return lost_work
     return None
 
 
-def own_failure(view: JobView, *, would_have_restarted: bool, has_lost_node: bool) -> OwnFailure:
-    """Return what is known about a tree of this node that has just exited with an error."""
-    lost_work = _unregained(view)
-    return OwnFailure(
-        is_repeating_work=lost_work is not None,
-        would_have_restarted=would_have_restarted,
-        has_lost_node=has_lost_node,
-    )
+def is_on_trial(view: JobView) -> bool:
+    """Return whether a tree was restored, and has ended, or is ending, before its `trial_end`."""
+    lost_work = _read(view)
+    with dropping(KeyError, TypeError):
+        if lost_work:
+            return (ended_at(view) or runtime.time()) <= trial_end(lost_work["from"], lost_work["seconds"])
+    return False
 
 
 def findings(view: JobView) -> list[Finding]:

@@ -152,6 +152,8 @@ class RunGeneration:
     """After this time, the run has missed a regular take; None if it has no schedule."""
     last_end: PodRunEnd | None = None
     """Set from the first try of a restore until the run is resumed."""
+    would_have_restarted: bool = True
+    """Whether it would have started from the top without us, at the end from which it was last resumed."""
     failed_repeating_work: bool = False
     """Whether a resumed rank has failed so that the run is to start from the top (`OwnFailure`)."""
     objection: StartAnew | None = None

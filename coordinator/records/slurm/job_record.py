@@ -28,7 +28,7 @@ from typing import Literal
 
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
-from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
+from cw_snapshot.coordinator.protocol.lifecycle.start import FAILED_AFTER_RESUME, LastEnd
 from cw_snapshot.coordinator.records.commands import CommandDigests, digests_of
 from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
@@ -164,6 +164,10 @@ class StepStartDecision:
     """Whether the saved step has another date or time in its command than the script has given now."""
     upgrade_seconds: float = 0
     """For how long nodes of another version have held up its restore. That is added to `resume_wait`."""
+    trial_end: float = 0
+    """Once it is resumed: until when its failure gets the job a start from the top (`OwnFailure`)."""
+    has_changed_image: bool = False
+    """Whether a restore may have written into its containers, in which it then must not start anew."""
 
 
 @dataclass(slots=True)
@@ -210,7 +214,7 @@ class SlurmJobRecord:
     successor: str = ""
     """The number of a job that this one has submitted after its notice, and that goes on with its work."""
     own_failure: Literal["", "starts-anew", "stands"] = ""
-    """What was decided when a resumed task failed while it repeated work (`OwnFailure`)."""
+    """What was decided when the job failed after it was resumed (`OwnFailure`)."""
     harmed_at: float = 0
     """When a take was found to have ended a task, for which the job is requeued; 0 if none has."""
     reasons: dict[str, UnprotectedReason] = field(default_factory=dict)
@@ -273,6 +277,24 @@ class SlurmJobRecord:
             return False
         return any(step.id == start.id and step.state == "abandoned" for step in self.steps)
 
+    @property
+    def resumed_steps(self) -> dict[str, ProtectedStep]:
+        """The steps that this attempt has resumed, by their numbers, whatever has become of them.
+
+        A restored task may fail before its restorer has recorded the success, so those in a restore count.
+        """
+        steps = {step.id: step for step in self.steps}
+        return {
+            number: steps[start.id]
+            for number, start in self.starts.items()
+            if start.outcome in ("restoring", "resumed") and start.id in steps
+        }
+
+    def needs_new_container(self, number: str) -> bool:
+        """Return whether a step is to start from the top, which it can do only after another requeue."""
+        start = self.starts.get(number)
+        return start is not None and start.outcome == "anew" and start.has_changed_image
+
     def has_restored(self, number: str) -> bool:
         """Return whether a restore of this step has begun in this attempt, and has not been undone."""
         return number in self.starts and self.starts[number].outcome in ("restoring", "resumed", "failed")
@@ -306,9 +328,12 @@ class SlurmJobRecord:
         # The job may have started from the top in an attempt of which we know nothing.
         has_missed_attempt = attempt > self.attempt + 1
         self.attempt = attempt
+        unstarted = [start for number, start in self.starts.items() if self.needs_new_container(number)]
         if self.own_failure == "starts-anew":
-            why = "it has failed before it had regained the work that it had lost"
-            self._abandon_all(why, OutcomeCause.FAILED_REPEATING_WORK)
+            self._abandon_all(FAILED_AFTER_RESUME.why, FAILED_AFTER_RESUME.cause)
+            self.why_anew = FAILED_AFTER_RESUME.why  # the resumed step may have finished
+        elif unstarted:
+            self._take_over_start(unstarted[0])
         elif self.successor:
             # Since 24.05, Slurm requeues such a job too. Resumed, it would repeat its successor's work.
             why = f"it has submitted job {self.successor}, which may have gone on with its work"
@@ -334,6 +359,14 @@ class SlurmJobRecord:
         self.has_begun = False
         self.is_doubtful = False
         self.is_over = False
+
+    def _take_over_start(self, start: StepStartDecision) -> None:
+        """Make this attempt the start from the top that the last one had decided on, and had to put off."""
+        for step in self.steps:
+            if step.id == start.id:
+                self._give_up(step, step.anew_cause)
+        self._abandon_all(start.why, OutcomeCause.RESTORE_FAILED)
+        self.why_anew = start.why
 
     def give_up_saved_steps(self, *, is_switched_off: bool = False) -> None:
         """Note that this attempt runs without protection. A later one must not go back behind its work."""
@@ -454,9 +487,10 @@ class SlurmJobRecord:
                 if step.id == start.id:
                     self._give_up(step, cause)
 
-    def note_resumed(self, number: str) -> None:
+    def note_resumed(self, number: str, trial_end: float = 0) -> None:
         start = self.starts[number]
         start.outcome = "resumed"
+        start.trial_end = trial_end
         self.reasons.pop(number, None)
         for step in self.steps:
             if step.id == start.id:

@@ -20,9 +20,12 @@ from pathlib import PurePosixPath
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.containers.namespaces import root_of
+from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.records import is_volatile
 from cw_snapshot.snapshot.kernel import mounts, orphans, procfs
-from cw_snapshot.snapshot.runtimes import sandboxes
+from cw_snapshot.snapshot.runtimes import lookup, sandboxes
 from cw_snapshot.snapshot.runtimes.bundles import program_of
 from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 from cw_snapshot.snapshot.runtimes.slurm_tasks import REAPER
@@ -126,6 +129,14 @@ def outside(outer: int) -> dict[int, str]:
 def may_run_beside(pid: int) -> bool:
     """Return whether a process outside the container does no harm if it starts again."""
     return _is_script(pid) or is_apptainer(pid) or bool(_BYSTANDERS.fullmatch(procfs.read_stat(pid).comm))
+
+
+def has_writable_image(pid: int) -> bool:
+    """Return whether a process is in a container whose own files a restore changes."""
+    with dropping(CwError):  # then a restore refuses the container, too
+        container = lookup.of_pid(pid)
+        return bool(container and areas.of_container(root_of(pid, container)).carried)
+    return False
 
 
 def has_own_paths(pid: int) -> bool:

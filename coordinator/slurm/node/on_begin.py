@@ -158,7 +158,7 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     if start and start.outcome == "failed":
         return "fail"
     if start and start.outcome == "anew":
-        return _start(caller, record, "-", start.why)
+        return _start_or_requeue(caller, record)
 
     needs_restorer = not has_restorer and caller.daemon not in _restoring
     if is_first and needs_restorer:
@@ -220,6 +220,20 @@ def _check_container(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRec
         return record
     why = f"container {saved.container} of step {step} has another command or folder than before the requeue"
     return caller.documents.change(record, lambda stored: stored.start_anew(step, why, OutcomeCause.CHANGED))
+
+
+def _start_or_requeue(caller: CallingTask, record: SlurmJobRecord) -> str:
+    """Answer a task that is not resumed. What a failed restore has overwritten of a container's image can't
+    be brought back, so the job then starts from the top in its next attempt.
+    """
+    step = caller.step.step
+    if not record.needs_new_container(step):
+        return _start(caller, record, "-", record.starts[step].why)
+    job = slurm_queue.single_job(caller.step.job) if caller.facts.rank == 0 else None
+    if job and job.runs and job.attempt == record.attempt:
+        _log.info("Slurm job %s is requeued, since a restore has changed its containers", job.name)
+        slurm_queue.requeue(job)
+    return "wait"
 
 
 def _start(caller: CallingTask, record: SlurmJobRecord, steps: str, why: str) -> str:

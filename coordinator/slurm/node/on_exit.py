@@ -4,8 +4,7 @@ A batch script goes on when its step exits, and the job then ends for good. So w
 requeued, our wrapper cw-task withholds the exit. The requeue's SIGTERM ends that wait. A job is requeued
 
 - after a notice, by its saver;
-- from here, if a resumed task has failed while it repeated work, or perhaps for its old allocation's
-  variables, and deserves a start from the top;
+- from here, if it has failed after it was resumed, and deserves a start from the top (`OwnFailure`);
 - by `on_harm.py`, if a take has ended it.
 """
 
@@ -19,11 +18,9 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.slurm_steps import survey_steps
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.protocol.lifecycle.start import is_own_exit
+from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure, is_own_exit
 from cw_snapshot.coordinator.records.directory import BusyError
-from cw_snapshot.coordinator.records.jobs import lost_work
-from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.slurm.node.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.slurm.node.on_harm import withholds_for_harm
@@ -34,8 +31,6 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 _log = logging.getLogger(__name__)
 OVERTIME_SECONDS = 60
 """Slurm ends a job up to half a minute after its deadline. If it has not by now, it has changed its mind."""
-_MPI_INIT_SECONDS = 600
-"""The time, before and after its save together, in which a step is expected to reach MPI_Init."""
 _verdicts = SingleFlightCache[bool]()
 _records = SingleFlightCache[SlurmJobRecord | None]()
 
@@ -62,6 +57,9 @@ def _decide(caller: CallingTask, *, has_failed: bool) -> bool:
     record = caller.job_record()
     if record is None:
         return False
+    # A script that has started while we were away. The record's decisions are about an earlier attempt.
+    if caller.step.step == BATCH and record.attempt < caller.facts.restarts:
+        return False
     if awaits_requeue(record, caller.step.step, runtime.time()):
         keep_saver(caller, record, caller.documents)
         return True
@@ -87,39 +85,26 @@ def awaits_requeue(record: SlurmJobRecord, step: str, now: float) -> bool:
     return record.save != "failed" and now < save.state.notice.deadline + OVERTIME_SECONDS
 
 
-def _resumed_step(record: SlurmJobRecord, number: str) -> ProtectedStep | None:
-    # A restored task may fail before its restorer has recorded the success.
-    start = record.starts.get(number)
-    is_resumed = start and start.outcome in ("restoring", "resumed")
-    return next((step for step in record.unfinished if start and is_resumed and step.id == start.id), None)
-
-
 def _may_start_anew(caller: CallingTask, record: SlurmJobRecord) -> bool:
     """Return whether the failed task deserves a start from the top, as far as its own node can tell."""
-    # It may have given its step something of the old node that the plugin can't renew, as in a file.
-    if caller.step.step == BATCH and record.has_left_resumed_script:
-        return any(step.would_have_restarted for step in record.steps if step.id == record.starts[BATCH].id)
-    step = _resumed_step(record, caller.step.step)
-    if step is None:
-        return False
-    if step.would_have_restarted and _may_have_missed_mpi(caller, record, step):
+    # A script may fail for any step that was resumed, also after that has finished.
+    return any(
+        OwnFailure(_is_on_trial(caller, record, number), step.would_have_restarted).starts_anew
+        for number, step in record.resumed_steps.items()
+        if caller.step.step in (number, BATCH)
+    )
+
+
+def _is_on_trial(caller: CallingTask, record: SlurmJobRecord, number: str) -> bool:
+    start = record.starts[number]
+    if start.outcome == "restoring" or runtime.time() <= start.trial_end:
         return True
-    view = tree_store(caller.settings.state_dir, caller.facts.rank).find(step.id)
-    failure = lost_work.own_failure(view, would_have_restarted=step.would_have_restarted, has_lost_node=False)
-    return failure.starts_anew
-
-
-def _may_have_missed_mpi(caller: CallingTask, record: SlurmJobRecord, step: ProtectedStep) -> bool:
-    """Return whether a step may have been saved on its way to MPI_Init, which then finds no server.
-
-    Nothing tells that from another failure. But so early, a start from the top costs little.
-    """
-    if (
-        not step.ended_at
-        or step.ended_at - step.adopted + runtime.time() - record.started > _MPI_INIT_SECONDS
-    ):
+    # What a task knows of its old allocation stays wrong, however late it first uses that.
+    if number != caller.step.step:
         return False
-    return any(name.startswith("PMIX_SERVER_URI") for name in environment_of(caller.peer.pid))
+    if number == BATCH:  # it may have given a step the old node's name, as in a file
+        return record.has_left_resumed_script
+    return any(name.startswith("PMIX_SERVER_URI") for name in environment_of(caller.peer.pid))  # MPI_Init
 
 
 def _has_lost_node(caller: CallingTask, record: SlurmJobRecord) -> bool:
@@ -140,7 +125,7 @@ def _requeue_to_start_anew(caller: CallingTask) -> bool:
     if not record.own_failure:
         verdict = "starts-anew" if job.runs and not _has_lost_node(caller, record) else "stands"
         record = caller.documents.change(record, lambda stored: setattr(stored, "own_failure", verdict))
-        _log.info("Slurm step %s has failed while it repeated work; the verdict is: %s", caller.step, verdict)
+        _log.info("Slurm step %s has failed after its resume; the verdict is: %s", caller.step, verdict)
     if record.own_failure != "starts-anew":
         return False
     if job.runs and job.attempt == record.attempt:

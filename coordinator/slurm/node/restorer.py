@@ -6,7 +6,7 @@ The agent of the step's rank 0 starts this process. The tasks follow the step's 
 record. It goes from `waiting` to `restoring`, and ends as one of:
 
 - `resumed`: all trees run;
-- `anew`: no tree runs, and the tasks start their commands from the top;
+- `anew`: no tree runs, and the tasks start their commands from the top, or the job is requeued for that;
 - `failed`: the restore has failed but may have left trees running, so the tasks must not start.
 
 Invariant: the record says `restoring` whenever a tree may run, so nobody is told to start then.
@@ -46,6 +46,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.start import (
     LONGEST_UPGRADE,
     RestartFacts,
     StartAnew,
+    trial_end,
     why_start_anew,
 )
 from cw_snapshot.coordinator.protocol.messages.slurm import WrappedTask
@@ -108,6 +109,8 @@ class StepRestorer:
         """
         self._has_met_other_version = False
         """Whether the current try has failed at a node of another version."""
+        self._lost_seconds = 0.0
+        """How much work the resumed step has to repeat."""
 
     def run(self, seconds: float) -> None:
         """Try until the step is resumed, can't be, or so many seconds are over.
@@ -132,7 +135,8 @@ class StepRestorer:
                 return
             runtime.sleep(_BETWEEN_TRIES)
         _log.info("%s: resumed", self._saved.id)
-        self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
+        until = trial_end(runtime.time(), self._lost_seconds)
+        self._documents.change(self._record, lambda stored: stored.note_resumed(self._step, until))
 
     def _note_upgrade(self, seconds: float) -> None:
         """Record that time for the agents and for the next restorer, since an upgrade may end this one."""
@@ -301,6 +305,8 @@ class StepRestorer:
         executor = ClusterExecutor(
             self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})
         )
+        if any(task.get("has_writable_image") for task in survey.tasks):
+            executor.before_changes = self._note_changed_image
         try:
             report = restore(request, executor, repository, NoProgress())
         except RestoreInDoubtError:
@@ -308,7 +314,17 @@ class StepRestorer:
             raise
         for line in merge_lines(report.notes):
             _log.info("%s: %s", ref.job, line)
+        self._lost_seconds = report.redone_seconds
         return report
+
+    def _note_changed_image(self) -> None:
+        """Record this beforehand, since this process or an agent may die in the middle of the changes."""
+
+        def edit(stored: SlurmJobRecord) -> None:
+            if stored.attempt == self._record.attempt:
+                stored.starts[self._step].has_changed_image = True
+
+        self._documents.change(self._record, edit)
 
     def _change_outcome(self, old: str, new: Literal["waiting", "restoring", "failed"]) -> bool:
         """Change the outcome if it is `old`, and return whether it is `new` then."""

@@ -110,8 +110,9 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         if is_batch:
             task["sessions"] = sessions_of(settings, task["rank"], task["pid"], task["starttime"])
         task = _with_container(task)
-        if task["state"] == "waiting" and containers.has_own_paths(task["pid"]):
-            task["has_own_paths"] = True
+        if task["state"] == "waiting":
+            task["has_own_paths"] = containers.has_own_paths(task["pid"])
+            task["has_writable_image"] = containers.has_writable_image(task["pid"])
         if task["rank"] == 0:
             for view in trees_of_task(settings, 0, task["pid"], task["starttime"]):
                 task["job"] = view.record.id

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import NoReturn
 
 from cw_snapshot.coordinator.host import runtime
@@ -23,7 +24,13 @@ from cw_snapshot.coordinator.host.signals import causing_signal
 from cw_snapshot.coordinator.node.jobs.set_aside import put_back_in_container
 from cw_snapshot.coordinator.node.local_socket import UnknownPeerError
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
-from cw_snapshot.coordinator.protocol.lifecycle.start import LONGEST_UPGRADE, StartAnew
+from cw_snapshot.coordinator.protocol.lifecycle.start import (
+    FAILED_AFTER_RESUME,
+    LONGEST_UPGRADE,
+    OwnFailure,
+    StartAnew,
+)
+from cw_snapshot.coordinator.records.jobs.standbys import SAVED
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     HEARTBEAT_SECONDS,
@@ -40,10 +47,6 @@ from cw_snapshot.errors.versions import VersionDiffersError
 _TEMPORARY_FAILURES = (ExitCode.UNREACHABLE, ExitCode.NOT_FOUND)
 """NOT_FOUND is among them because a folder that is not mounted yet has no repository."""
 _UPGRADE_NOTED_EVERY = 5.0
-_FAILED_REPEATING_WORK = StartAnew(
-    OutcomeCause.FAILED_REPEATING_WORK,
-    "it has failed while it repeated the work since its snapshot, and has checkpoints of its own",
-)
 
 
 class RunNotResumedError(CwError):
@@ -64,12 +67,15 @@ def change_generation(
     return documents.change_generation(caller.container.namespace, caller.request.run, caller.job, edit)
 
 
-def note_failure_in_repeated_work(caller: StandbyClient) -> bool:
+def note_failure_on_trial(caller: StandbyClient) -> bool:
     """Have the run start from the top once all its ranks have ended. Return whether it will."""
 
     def mark_failed(stored: RunGeneration) -> RunGeneration:
         is_own_failure = stored.state == "adopted" and not stored.eviction_stage
-        return replace(stored, failed_repeating_work=True) if is_own_failure else stored
+        failure = OwnFailure(is_on_trial=True, would_have_restarted=stored.would_have_restarted)
+        return (
+            replace(stored, failed_repeating_work=True) if is_own_failure and failure.starts_anew else stored
+        )
 
     with dropping(CwError):
         generation = change_generation(caller, mark_failed)
@@ -151,7 +157,7 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
     renew = partial(change_generation, caller, lambda stored: replace(stored, restoring_at=runtime.time()))
     try:
         with heartbeat(renew, HEARTBEAT_SECONDS), noting_obstacle(caller):
-            objection = _FAILED_REPEATING_WORK if generation.failed_repeating_work else generation.objection
+            objection = FAILED_AFTER_RESUME if generation.failed_repeating_work else generation.objection
             if objection:
                 start_anew(caller, objection)
             end = generation.end(began)
@@ -162,6 +168,9 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
         raise
 
     now = runtime.time()
+    # We never make a pod, so the twin has got one too. Only `take --stop` saves a run without an eviction.
+    is_saved = caller.stayed is not None and Path(caller.stayed.record.status).with_name(SAVED).exists()
+    would_have_restarted = end.cause is OutcomeCause.PREEMPTION or not is_saved
     with dropping(CwError):  # the job runs
         change_generation(
             caller,
@@ -174,6 +183,7 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
                 obstacle="",
                 has_snapshot=True,
                 last_end=None,
+                would_have_restarted=would_have_restarted,
             ),
         )
 

@@ -35,6 +35,7 @@ from cw_snapshot.snapshot.files.container.changes_walk import WalkedEntry, root_
 from cw_snapshot.snapshot.files.container.changes_write import ChangeWriter
 from cw_snapshot.snapshot.files.container.hook_changes import written_by_hooks
 from cw_snapshot.snapshot.files.container.restore_marks import (
+    CHANGED_MARK,
     JOB_RAN_MARK,
     START_MARK,
     RestoreMarks,
@@ -207,6 +208,9 @@ class RestoredChanges:
 
         :param running: the restore succeeded, and the job runs.
         """
+        if running and self._writer and self._writer.has_changed:
+            with suppress(OSError):  # the container may have ended with its job
+                self._marks.write(CHANGED_MARK, 1)
         self._writer = None
         self._open_mounts.close()
         if running:

@@ -37,6 +37,8 @@ class ChangeWriter:
         """The paths of the snapshot's folders that the new container had already, with the right owner and
         mode. A failed restore has nothing to undo for them.
         """
+        self.has_changed = False
+        """Whether anything was created, replaced or removed."""
         self.inodes: dict[str, int] = {}
         """The inode number of each file that we created, by path."""
 
@@ -114,6 +116,7 @@ class ChangeWriter:
         return False
 
     def _make(self, entry: ChangeEntry, parent_fd: int, name: str, contents: ChangedContents) -> None:
+        self.has_changed = True
         match entry.type:
             case ChangeType.FOLDER | ChangeType.OPAQUE:
                 os.mkdir(name, 0o700, dir_fd=parent_fd)
@@ -148,6 +151,7 @@ class ChangeWriter:
         """Delete the container's file or folder at `top`, recursively. Mount points and the folders that lead
         to them stay.
         """
+        self.has_changed = True
         pending = [top]
         folders = []
         while pending:

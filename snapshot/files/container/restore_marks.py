@@ -1,4 +1,4 @@
-"""Two extended attributes ("marks") that tell a restore what earlier restores did to a container.
+"""Extended attributes ("marks") that tell a restore what earlier restores did to a container.
 
 A file of the container's image can't be brought back once a restore has overwritten or deleted it. So a
 restore first records its start time in an extended attribute of the container, which only the host's root can
@@ -6,7 +6,8 @@ see or change. If it fails and can't undo everything, the attribute stays. A lat
 is then refused, unless it overwrites every file that has changed since that time.
 
 A second attribute records that a job has run in the container. That job's changes to the overlay are
-overwritten only with `--files rewind`.
+overwritten only with `--files rewind`. A third records that a successful restore has changed any file, so
+that the job does not start from the top there.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ from __future__ import annotations
 import errno
 import os
 import time
+from contextlib import suppress
+from itertools import product
 
-from cw_snapshot.snapshot.files.container.areas import WritableAreas
+from cw_snapshot.snapshot.files.container.areas import WritableAreas, of_container
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
@@ -23,6 +26,8 @@ START_MARK = "trusted.cw-snapshot.begun"
 """The extended attribute with the start time of a restore that has not completed, in nanoseconds; else 0."""
 JOB_RAN_MARK = "trusted.cw-snapshot.ran"
 """The extended attribute that is 1 once a restored job has run in the container."""
+CHANGED_MARK = "trusted.cw-snapshot.changed"
+"""The extended attribute that is 1 once a successful restore has changed the container's own files."""
 
 
 class UnreadableMarkError(Exception):
@@ -70,6 +75,18 @@ class RestoreMarks:
             self.write(START_MARK, first_ns)  # ext4 ignores a value that stays the same
             now_ns = self.write(START_MARK, 0)
         return now_ns
+
+
+def was_changed(root: ContainerRoot) -> bool:
+    """Return whether a container has changes of a restore, failed or not, which a new one would lack.
+
+    :param root: need not know its upper folder, on which the place of the marks depends.
+    """
+    for path, name in product(("/", "/dev", *of_container(root).carried), (START_MARK, CHANGED_MARK)):
+        with suppress(OSError, ValueError), open_path(path, root) as folder:  # it is not set there
+            if int(os.getxattr(folder.path, name)):
+                return True
+    return False
 
 
 def _marked_folder(areas: WritableAreas) -> str | None:

@@ -528,7 +528,7 @@ class PodStandby:
         while True:
             how = self._await_pods_job()
             if how == "over" or (how != "resume" and failure and not self._is_excused):
-                return failure or 128 + signal.SIGTERM
+                return failure if failure and not self._is_excused else 128 + signal.SIGTERM
             if how != "resume":
                 failure = 0
                 self._start_in_pod()

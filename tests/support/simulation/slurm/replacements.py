@@ -128,6 +128,7 @@ def _stand_ins() -> dict[str, object]:
         # What only inspects real processes and cgroups.
         "coordinator.slurm.node.containers:_launched": lambda _: [],
         "coordinator.slurm.node.containers:has_own_paths": _returning(False),
+        "coordinator.slurm.node.containers:has_writable_image": _returning(False),
         "coordinator.slurm.node.connections:leaving": _returning([]),
         "coordinator.slurm.node.obstacles:of_wrapped": _obstacle,
         "coordinator.node.phases.container_limits:ContainerLimits": _returning(no_limits),

@@ -161,7 +161,7 @@ class Wrapper:
         if self._slurms_terms:
             may_return = self._slurms_terms == 1 and self._has_agent
         else:
-            may_return = self._state == _RESTORED and status != 0
+            may_return = (self._state == _RESTORED or self._restarts > 0) and status != 0
         if not (self._is_saved or may_return):
             self._end_with(status)
         self._holds_exit = not self._is_saved

@@ -2,14 +2,12 @@
 
 from dataclasses import replace
 from functools import partial
-from unittest import mock
 
 import pytest
 
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
-from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure
 from cw_snapshot.coordinator.records import leader
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, SaveOptions
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepStartDecision
@@ -207,17 +205,17 @@ FAILED = 1 << 8
 
 @pytest.fixture
 def resumed(site, monkeypatch):
-    """The job repeats the work that a node's death has cost it, and has checkpoints."""
+    """The job was resumed after a node's death, and is on trial until the time 1600."""
 
     def resume(record):
-        record.starts["0"] = StepStartDecision("resumed", STEP_ID)
+        record.starts["0"] = StepStartDecision("resumed", STEP_ID, trial_end=1600)
         record.steps[0].would_have_restarted = True
 
     site.change(resume)
     site.job = replace(site.job, preempted=0)
     site.has_lost_node = False
-    monkeypatch.setattr(on_exit, "tree_store", mock.Mock())
-    monkeypatch.setattr(on_exit.lost_work, "own_failure", lambda _, **facts: OwnFailure(True, **facts))
+    site.environment = {}
+    monkeypatch.setattr(on_exit, "environment_of", lambda _: site.environment)
     monkeypatch.setattr(on_exit, "_has_lost_node", lambda *_: site.has_lost_node)
     return site
 
@@ -230,6 +228,29 @@ def test_a_resumed_job_that_fails_is_requeued_once_to_start_from_the_top(resumed
     resumed.change(lambda record: record.begin_attempt(1, 2000, "n3", RequeueCause.NODE_FAILURE))
     assert not resumed.record.resumable
     assert not must_withhold(resumed.task(), FAILED)
+
+
+def script_of(site, restarts=0):
+    task = site.task()
+    return replace(task, step=task.step._replace(step="batch"), facts=replace(task.facts, restarts=restarts))
+
+
+def test_a_late_failure_stands_unless_it_may_be_that_of_mpi_init(resumed):
+    resumed.now = 1601
+    assert not must_withhold(resumed.task(state="restored"), FAILED)
+    resumed.environment = {"PMIX_SERVER_URI41": "pmix-server"}
+    assert not must_withhold(script_of(resumed), FAILED)
+    assert must_withhold(resumed.task(state="restored"), FAILED)
+
+
+def test_a_script_that_fails_after_its_resumed_step_has_finished_starts_anew(resumed):
+    resumed.change(lambda record: record.finish("0"))
+    assert not must_withhold(script_of(resumed, restarts=1), FAILED), "the record is of an earlier attempt"
+    assert must_withhold(script_of(resumed), FAILED)
+    resumed.change(lambda record: record.begin_attempt(1, 1100, "n3", RequeueCause.OTHER))
+    assert "failed after it was resumed" in resumed.record.why_anew
+    assert not must_withhold(script_of(resumed, restarts=1), FAILED)
+    assert resumed.requeues == 1
 
 
 def test_a_second_nodes_death_does_not_cost_the_snapshot(resumed):

@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepS
 from cw_snapshot.coordinator.recovery.resume import cached
 from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
 from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
-from cw_snapshot.coordinator.slurm.node import restorer
+from cw_snapshot.coordinator.slurm.node import on_begin, restorer
 from cw_snapshot.errors.versions import VersionDiffersError
 from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
 from cw_snapshot.storage.backends.directory import DirectoryBackend
@@ -60,7 +60,7 @@ class RequeuedStep(RecordedJob):
         self.survey = StepSurvey([(f"n{rank}", task | {"rank": rank}) for rank in range(2)])
         monkeypatch.setattr(restorer, "survey_steps", lambda _, steps: dict.fromkeys(steps, self.survey))
         monkeypatch.setattr(restorer, "Cluster", MagicMock())
-        monkeypatch.setattr(restorer, "ClusterExecutor", Mock())
+        monkeypatch.setattr(restorer, "ClusterExecutor", lambda *_: Mock())
         monkeypatch.setattr(restorer, "restore", self._restore)
         monkeypatch.setattr(restorer, "read_stats", lambda *_: self.stats)
         monkeypatch.setattr(restorer, "open_repository", lambda _: Repository.open(folder / "repository"))
@@ -74,11 +74,12 @@ class RequeuedStep(RecordedJob):
             job=STEP_ID, incarnation=0, nodes=[], summary=summary, now=created
         ).snapshot
 
-    def _restore(self, request, *_):
+    def _restore(self, request, executor, *_):
         assert self.record.starts["0"].outcome == "restoring"
         self.tried.append(request.snapshot.snapshot)
         if request.yields_to_checkpoint:
             raise RemoteError(error_document(OwnCheckpointIsNewerError(path="/out/last.ckpt")), "n0")
+        executor.before_changes()
         if self.errors:
             raise self.errors.pop(0)
         return RestoreReport(STEP_ID, request.snapshot.snapshot, in_cluster=True, redone_seconds=40)
@@ -112,6 +113,30 @@ def test_a_fresh_snapshot_wins_after_a_nodes_death_and_counts_as_a_saving(step):
     assert step.outcomes() == [("resumed", "node-failure")]
     (recovery,) = read_recoveries(step.documents.store)
     assert (recovery.job, recovery.lost_seconds) == (STEP_ID, 40)
+    assert step.record.starts["0"].trial_end == step.now + 60 + 600
+
+
+@pytest.mark.parametrize(
+    ("has_image", "last_end", "needs_container"),
+    [(True, LastEnd(), True), (False, LastEnd(), False), (True, LastEnd(had_signal=True), False)],
+    ids=["written", "no container", "refused before any change"],
+)
+def test_a_job_is_requeued_to_start_in_an_image_that_no_restore_has_changed(
+    step, monkeypatch, has_image, last_end, needs_container
+):
+    for _, task in step.survey.placed:
+        task["has_writable_image"] = has_image
+    step.errors = [SILENT] * 1000
+    start = step.resume(last_end)
+    assert start.outcome == "anew"
+    step.job = replace(step.job, attempt=1, preempted=0)
+    monkeypatch.setattr(on_begin, "_put_back", lambda *_: None)
+    answers = {on_begin._start_or_requeue(step.task(rank), step.record).split()[0] for rank in (1, 0, 0)}
+    assert (answers, step.requeues) == (({"wait"}, 1) if needs_container else ({"start"}, 0))
+    if needs_container:
+        step.change(lambda record: record.begin_attempt(2, 2000, "n[0-1]", RequeueCause.OTHER))
+        assert (step.record.why_anew, step.record.waiting_numbers) == (start.why, [])
+        assert [given_up.id for given_up in step.record.given_up] == [STEP_ID]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.kubernetes.driver import service
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
-from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure, StartAnew
+from cw_snapshot.coordinator.protocol.lifecycle.start import StartAnew
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes
 from cw_snapshot.coordinator.records.outcome_log import FOLDER, CountedOutcome
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
@@ -48,6 +48,7 @@ def agent(run, tmp_path, monkeypatch):
         peer=SimpleNamespace(pid=0),
         connection=SimpleNamespace(send=said.append),
         log=said.append,
+        stayed=None,
         said=said,
     )
 
@@ -293,7 +294,7 @@ def test_after_a_death_it_wins_only_if_a_take_was_missed(run, agent, dies_after,
 
 
 @pytest.mark.parametrize(
-    ("status", "is_repeating", "is_evicted", "starts_anew"),
+    ("status", "is_on_trial", "is_evicted", "starts_anew"),
     [
         (1 << 8, True, False, True),
         (1 << 8, False, False, False),
@@ -302,15 +303,13 @@ def test_after_a_death_it_wins_only_if_a_take_was_missed(run, agent, dies_after,
         (9, True, False, False),
     ],
 )
-def test_a_failure_in_repeated_work_starts_the_run_anew_once(
-    run, agent, tmp_path, monkeypatch, status, is_repeating, is_evicted, starts_anew
+def test_a_failure_soon_after_a_resume_starts_the_run_anew_once(
+    run, agent, tmp_path, monkeypatch, status, is_on_trial, is_evicted, starts_anew
 ):
     publish(run)
     if is_evicted:
         run.stop("b")
-    monkeypatch.setattr(
-        on_ended.lost_work, "own_failure", lambda _, **facts: OwnFailure(is_repeating, **facts)
-    )
+    monkeypatch.setattr(on_ended.lost_work, "is_on_trial", lambda _: is_on_trial)
     agent.request.number = status
     assert on_ended._starts_anew(agent, None) == starts_anew
     assert run.ask("a") == "resume", "other ranks may still run"
@@ -325,6 +324,15 @@ def test_a_failure_in_repeated_work_starts_the_run_anew_once(
     assert not run.record.generation.failed_repeating_work
     assert list(run.record.abandoned) == [agent.job]
     assert outcomes(run, tmp_path) == [("started-anew", "failed-repeating-work")]
+
+
+def test_a_failure_stands_after_a_stop_that_the_twin_has_not_had(run, agent, tmp_path):
+    publish(run)
+    (tmp_path / run_notes.SAVED).touch()
+    agent.stayed = SimpleNamespace(record=SimpleNamespace(status=tmp_path / "status.json"))
+    with run_notes.restoring(agent):
+        pass
+    assert not run_notes.note_failure_on_trial(agent)
 
 
 def test_a_newer_own_checkpoint_starts_the_run_anew_at_once(run, agent, tmp_path, monkeypatch):

@@ -129,6 +129,13 @@ def test_a_failure_stands_at_a_start_from_the_top_unless_it_is_excused(pod, is_e
         assert pod.process.wait(30) == 3
 
 
+def test_an_excused_failure_becomes_143_if_the_start_needs_a_new_container(pod):
+    pod.start(3)
+    pod.answers |= {"ended": ["has-run", "again"], "start": ["item --excused", "over"]}
+    Path("end").touch()
+    assert pod.process.wait(30) == 143
+
+
 def test_under_our_failure_policy_a_handlers_exit_completes_no_job(pod):
     pod.answers |= {"start": ["item --added-policy", *RUN], "term": ["pass 1 0 0"]}
     pod.start(0)

@@ -50,9 +50,9 @@ def test_when_the_jobs_own_checkpoint_wins(end, expected):
 
 
 def test_a_resumed_job_that_fails_starts_anew_only_if_its_twin_did():
-    failure = OwnFailure(is_repeating_work=True, would_have_restarted=True, has_lost_node=False)
+    failure = OwnFailure(is_on_trial=True, would_have_restarted=True)
     assert failure.starts_anew
-    for name in ("is_repeating_work", "would_have_restarted", "has_lost_node"):
+    for name in ("is_on_trial", "would_have_restarted"):
         assert not replace(failure, **{name: not getattr(failure, name)}).starts_anew
 
 
