@@ -136,9 +136,9 @@ class SlurmJob(PlainJob):
         *nodes, victim = self._cluster.nodes_of_job()
         nodes.append(next(self._spares))
         self._cluster.power_off(victim)
-        self._cluster.on_hosts(NodeHost.end_processes)
         self._attempt += 1
-        slurm_commands.set_job(nodes, self._attempt)
+        slurm_commands.set_job(nodes, self._attempt)  # first, as in Slurm, or the step would seem to finish
+        self._cluster.on_hosts(NodeHost.end_processes)
         self._wait_until(lambda: self._documents.jobs()[SLURM_JOB].attempt == self._attempt)
         ranks = {number: rank for rank, number in enumerate(nodes)}
         self._cluster.on_hosts(NodeHost.start_processes, RequeuedTask, ranks)
