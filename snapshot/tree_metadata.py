@@ -137,6 +137,8 @@ class TemporaryFilesJson(TypedDict):
     files: list[Annotated[FileJson, lambda file: 0 <= file["pos"] < 1 << 63]]
     began_ms: Count
     shared: list[_Path]
+    own: NotRequired[list[_Path]]
+    """The job's outermost temporary files and folders, without its scratch."""
 
 
 @closed

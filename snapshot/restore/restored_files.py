@@ -29,6 +29,7 @@ from cw_snapshot.snapshot.files.container.changes_format import KEY
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries
 from cw_snapshot.snapshot.files.descriptors import locks as held_locks
+from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY
 from cw_snapshot.snapshot.files.libraries.container_inputs import ContainerInputCopies
 from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies
 from cw_snapshot.snapshot.files.records import FileRecord, with_tmpdirs
@@ -39,6 +40,7 @@ from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, F
 from cw_snapshot.snapshot.files.special import ghosts, watches
 from cw_snapshot.snapshot.files.take import required_paths, whole_digests
 from cw_snapshot.snapshot.files.temporary.restore import RestoredTemporaryFiles, spare_files_in_use
+from cw_snapshot.snapshot.files.temporary.rollback import RollbackTerms
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.edits import repairs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
@@ -76,6 +78,7 @@ class RestoredFiles:
         setting: RestartSetting | None = None,
     ) -> None:
         self._setting = setting or RestartSetting(JobGap(snapshot_at=0))
+        self._harmless = footprint.harmless_files(metadata.get(footprint.KEY))
         self._library_copies = library_copies
         self._access = access
         root = access.root
@@ -146,6 +149,10 @@ class RestoredFiles:
         """
         self._redirect_to = redirect_to
         records = self.plan_container(policy)
+        gap = self._setting.gap
+        snapshot_at = self._metadata.get(STOPPED_KEY, 0) / 1000 or gap.snapshot_at
+        terms = RollbackTerms(policy, snapshot_at, gap.ended_at, self._is_harmless)
+        self.closed.roll_back(terms, (used.path for used in (*self.records, *self.places)))
         decisions = self.complete_decisions(self._decide(records, policy, own_log))
         _refuse_changed_results(decisions)
         refuse_if_needed(decisions)
@@ -157,10 +164,12 @@ class RestoredFiles:
         supplied = self._container_writes.volumes.supplied if self._container_writes else ()
         return tree_changes(self._metadata, self._access, self._setting, decisions, supplied)
 
+    def _is_harmless(self, path: str) -> bool:
+        return path in self._setting.logs or self._harmless.has_file(path)
+
     def _decide(
         self, records: Sequence[FileRecord], policy: FilePolicy, own_log: str, *, job_runs: bool = False
     ) -> list[FileDecision]:
-        harmless = footprint.harmless_files(self._metadata.get(footprint.KEY))
         return decide_all(
             records,
             policy,
@@ -170,7 +179,7 @@ class RestoredFiles:
             root=self._root,
             locked=self._metadata.get(locked_files.KEY),
             job_runs=job_runs,
-            is_harmless=lambda path: path in self._setting.logs or harmless.has_file(path),
+            is_harmless=self._is_harmless,
             ended_at=self._setting.gap.ended_at,
         )
 
@@ -304,7 +313,7 @@ class RestoredFiles:
         our_edits = self._apply(from_store, tag, own, notes, by_owner=False)
         owners_edits = access.call(lambda: self._apply(from_store, tag, own, notes, by_owner=True))
         edit_images(images, library_edits | our_edits | owners_edits)
-        self.closed.write(write_file, notes)
+        self.closed.write(write_file, notes, tag)
         if self._input_copies:
             copies = self._input_copies.write(self.decisions, from_store)
             self.records = [copies.get(record.id, record) for record in self.records]

@@ -120,3 +120,44 @@ def test_another_known_job_excuses_a_change_in_its_own_place_only(engine, lastin
 
     engine.ok("rm-job", "other")
     assert f"{lasting}/out/seed-27/" in refusal(engine)
+
+
+PARTS = (
+    "import pathlib, tempfile; parts = pathlib.Path(tempfile.mkdtemp()); total = parts / 'total'\n"
+    "total.write_text('0'); last = parts / 'last-part'; last.symlink_to('none')",
+    "(parts / f'part-{n}').open('x').close(); total.write_text(str(int(total.read_text()) + n))\n"
+    "(parts / f'part-{n - 4}').unlink(missing_ok=True)\n"
+    "print(n, total.read_text(), os.readlink(last), *sorted(os.listdir(parts)), flush=True)\n"
+    "last.unlink(); last.symlink_to(f'part-{n}')",
+)
+
+
+@pytest.fixture
+def tmpdir_variable(lasting):
+    (lasting / "tmp").mkdir()
+    shutil.chown(lasting / "tmp", "nobody")
+    return f"TMPDIR={lasting}/tmp"
+
+
+def test_closed_temporary_files_are_put_back_and_later_ones_kept(engine, lasting, lose_work, tmpdir_variable):
+    lose_work(*PARTS, "env", tmpdir_variable)
+    first_time = [line for line in engine.log("job") if line[0] in "345"]
+
+    finish(engine)
+
+    assert [line for line in engine.log("job") if line[0] in "345"] == first_time * 2
+    assert engine.log("job")[-2].split()[:2] == ["8", "36"]
+    kept = {path.name: path for path in (lasting / "tmp").glob(".cw-later-*/*/*")}
+    assert set(kept) == {"part-3", "part-4", "part-5", "total", "last-part"}
+    assert kept["total"].read_text() == "15"
+
+
+def test_a_temporary_file_that_has_changed_since_the_end_is_not_replaced(
+    engine, lasting, lose_work, tmpdir_variable
+):
+    lose_work(*PARTS, "env", tmpdir_variable)
+    (total,) = (lasting / "tmp").glob("*/total")
+    total.write_text("theirs")
+
+    assert f"{total}: the temporary file has changed after the job's end" in refusal(engine)
+    assert total.read_text() == "theirs"

@@ -17,6 +17,8 @@ from pathlib import Path
 from posixpath import basename, dirname
 from typing import TYPE_CHECKING
 
+from blake3 import blake3
+
 from cw_snapshot._text import first_names
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
@@ -35,10 +37,11 @@ from cw_snapshot.snapshot.files.take.required_paths import (
 )
 from cw_snapshot.snapshot.files.temporary import left_files
 from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE
+from cw_snapshot.snapshot.files.temporary.rollback import RollbackTerms, TemporaryRollback
 from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity, merge_similar
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, exists, open_path
+from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, exists, lstat_path, open_path
 from cw_snapshot.snapshot.reasons import cause_of, with_advice
 
 if TYPE_CHECKING:
@@ -106,12 +109,26 @@ class RestoredTemporaryFiles:
         """The device, inode and ctime of this tree's closed files at its last dump on this node."""
         self._access = access
         self._root = access.root
+        self._own = metadata.get(TEMPORARY_KEY, {}).get("own", [])
+        self._uids = {process.get("uid") for process in metadata["processes"]}
+        self._rollback: TemporaryRollback | None = None
+        self._known_paths: set[str] = set()
         self.decisions: list[FileDecision] = []
         self.findings: list[Finding] = []
 
     def leave_out(self, paths: Collection[str]) -> None:
         """Skip files that come back with their volume."""
         self._records = [record for record in self._records if record.path not in paths]
+
+    def roll_back(self, terms: RollbackTerms, held: Iterable[str]) -> None:
+        """Also put back what the job has changed since its snapshot. A migration needs none of that.
+
+        :param held: the paths of the job's open files, and of the folders that it needs.
+        """
+        self._rollback = TemporaryRollback(
+            self._root, self._own, self._uids, self._left_behind_versions, terms
+        )
+        self._known_paths = {*held, *(record.path for record in self._records)}
 
     def without_unneeded(
         self, decisions: Sequence[FileDecision], places: Sequence[RequiredPath], files: Sequence[FileRecord]
@@ -162,16 +179,27 @@ class RestoredTemporaryFiles:
 
         if self._records:
             self._access.call(decide)
+        if self._rollback and self._own:
+            self.decisions += self._access.call(
+                partial(self._rollback.decide_later_entries, self._known_paths)
+            )
         self.findings = merge_similar(self.findings)
 
     def _warn(self, path: str, why: str) -> None:
         self.findings.append(replace(_NOT_MADE, evidence=f"{path}: {cause_of(why)}"))
 
     def _decide_about_existing(self, record: FileRecord) -> None:
-        """Decide about a path that exists already. An older version that the job left here is replaced. The
-        job's own file or an equal copy is accepted. Any other file stays, with a warning.
+        """Decide about a path that exists already. An older version that the job left here is replaced, and
+        an equal copy is accepted. The rollback decides about any other file, if it may. Otherwise that stays.
         """
-        if stat.S_ISLNK(record.mode) or COMPILE_CACHE.match(record.path):
+        if COMPILE_CACHE.match(record.path):
+            return
+        rollback = self._rollback if self._rollback and self._rollback.covers(record.path) else None
+        if stat.S_ISLNK(record.mode):
+            if rollback and _link_digest(record.path, self._root) != record.digest:
+                self.decisions += filter(
+                    None, [rollback.decide_changed(record, lstat_path(record.path, self._root))]
+                )
             return
         with suppress(OSError), open_path(record.path, self._root) as file:
             file_stat = file.stat
@@ -180,7 +208,7 @@ class RestoredTemporaryFiles:
                 why = "the job has left an older version here"
                 self.decisions.append(FileDecision(record, FileAction.CREATE, why, inode=file_stat.st_ino))
                 return
-            if _is_jobs_file(record, file):  # even if the job has written to it since the snapshot
+            if not rollback and _is_jobs_file(record, file):  # even if the job has written to it since
                 return
             may_be_equal = (
                 stat.S_ISREG(file_stat.st_mode)
@@ -191,10 +219,20 @@ class RestoredTemporaryFiles:
                 return
             if may_be_equal and digest(file.path, record.size, sampled=False) == record.digest:
                 return
+            decision = rollback.decide_changed(record, file_stat) if rollback else None
+            if decision:
+                self.decisions.append(decision)
+                return
         self.findings.append(replace(_NAME_TAKEN, evidence=record.path))
 
-    def write(self, write_stored: WriteStoredFile, notes: list[str]) -> None:
-        """Create the missing files. Their folders must exist."""
+    def write(self, write_stored: WriteStoredFile, notes: list[str], tag: str) -> None:
+        """Create the missing files. Their folders must exist.
+
+        :param tag: goes into the name of the folder that keeps what the job has written since.
+        """
+        if self._rollback:
+            stores = self._access.call(partial(self._rollback.move_away, tag))
+            notes += [f"moved the job's later temporary files into {store}" for store in stores]
         records = [decision.record for decision in self.decisions]
         # Links come last, so that no file is created through one. Files that share a stream are neighbours,
         # so that one fetch serves them all.
@@ -249,6 +287,12 @@ class RestoredTemporaryFiles:
             link_target = os.pread(stream_fd, record.size, record.pos)
             os.symlink(link_target, name, dir_fd=folder.fd)
             os.chown(name, record.uid, -1, dir_fd=folder.fd, follow_symlinks=False)
+
+
+def _link_digest(path: str, root: Root) -> str:
+    with suppress(OSError), open_path(dirname(path), root) as folder:
+        return blake3(os.fsencode(os.readlink(basename(path), dir_fd=folder.fd))).hexdigest()
+    return ""
 
 
 def _copy_part(record: FileRecord, stream_fd: int, target: int) -> None:

@@ -300,6 +300,9 @@ class TemporaryFiles:
                 "files": [record.to_json() for record in self._records],
                 "began_ms": self._began_ms,
                 "shared": [path for path in shared if len(path) < _MOST_SHARED_LENGTH][:_MOST_SHARED],
+                "own": [
+                    path for path in sorted(self._ownership.own) if is_volatile(path, self._ownership.tmpdirs)
+                ],
             }
         }
 
