@@ -45,6 +45,8 @@ _CHECKPOINT_FILE = re.compile(
 _UNFINISHED = re.compile(r"[._-](tmp|temp|part|partial|incomplete|new)$|~$", re.IGNORECASE)
 _SURELY_CHECKPOINT = re.compile(r"checkpoint|ckpt|global_step|iter_\d{7}", re.IGNORECASE)
 _HOLDS_CHECKPOINTS = re.compile(r"checkpoints?|ckpts?", re.IGNORECASE)
+_FMS_CHECKPOINT = re.compile(r"/checkpoints/step_\d+_ckp$")
+"""Matches the path of one checkpoint of fms-fsdp."""
 _POINTERS = ("latest", "last", "best", "last_checkpoint", "latest_checkpointed_iteration.txt")
 _TABLES = ("metrics.csv", "summary.csv", "progress.txt")
 _MARKERS = (("CACHEDIR.TAG",), ("pyvenv.cfg",), ("conda-meta",), ("config", "packs", "snapshots"))
@@ -73,6 +75,8 @@ class HarmlessFiles:
         if self._declared and self._declared.match(f"{folder}/{name}"):
             return True
         if is_folder:
+            if _FMS_CHECKPOINT.search(f"{folder}/{name}"):
+                return True
             # A name such as `step_2` may as well be that of a pipeline's stage: see `has_folder_with`.
             is_sure = _SURELY_CHECKPOINT.search(name) or _HOLDS_CHECKPOINTS.fullmatch(_name_of(folder))
             return bool(is_sure) and is_checkpoint_folder(f"{folder}/{name}")
