@@ -98,8 +98,6 @@ class ClusterExecutor(Executor):
         self._loaded_cluster = cluster
         self.agents = _NO_AGENTS
         """The running operation's agents, once :meth:`connect` has been called."""
-        self.before_changes: Callable[[], None] | None = None
-        """Called before a restore changes any file. If it raises, the restore is aborted."""
         self._bytes_by_participant: dict[str | None, tuple[int, int]] = {}
         self._bytes_of_all = (0, 0)
         """The bytes done and the total, each summed over the participants."""
@@ -232,8 +230,6 @@ class ClusterExecutor(Executor):
         return self.store.cluster.confirm(job, newest_epoch)
 
     def before_phase(self, phase: Phase) -> None:
-        if phase is Phase.FETCH and self.before_changes:
-            self.before_changes()
         if phase in (Phase.PAGES, Phase.UPLOAD):
             self.stage(phase)
         elif self.op:

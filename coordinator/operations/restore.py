@@ -140,6 +140,8 @@ def _attempt(
         def check_files(done: OperationResult) -> None:
             changes = [plan["changes"] for plan in done.results(restore_messages.PLAN).values()]
             report.notes += check_changes(changes, request.files, other_jobs)
+            if request.before_changes:
+                request.before_changes()
 
         try:
             with executor.place_restore(request, commit, repository) as placed:

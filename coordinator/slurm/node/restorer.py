@@ -306,7 +306,7 @@ class StepRestorer:
             self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})
         )
         if any(task.get("has_writable_image") for task in survey.tasks):
-            executor.before_changes = self._note_changed_image
+            request = replace(request, before_changes=self._note_changed_image)
         try:
             report = restore(request, executor, repository, NoProgress())
         except RestoreInDoubtError:

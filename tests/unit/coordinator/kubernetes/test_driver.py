@@ -93,13 +93,16 @@ def test_a_failure_is_the_jobs_own_unless_a_peer_was_evicted(run, evicted, answe
     assert run.ask("c") == answer
 
 
-@pytest.mark.parametrize(("reason", "answer"), [("Error", "run"), ("Unknown", "resume")])
-def test_the_kubelet_tells_a_crash_from_a_reboot_if_the_pod_could_not(run, reason, answer):
+@pytest.mark.parametrize(
+    ("reason", "status", "answer"),
+    [("Error", 1, "run"), ("Unknown", 255, "resume"), ("Error", 143, "resume")],
+)
+def test_the_kubelet_tells_a_crash_from_a_reboot_if_the_pod_could_not(run, reason, status, answer):
     run.job = run.api.job(1)
     run.create("a", 0)
     run.ask("a")
     run.agent_notes(state="adopted", has_snapshot=True)
-    end = {"terminated": {"reason": reason, "finishedAt": "2030-01-01T00:00:00Z"}}
+    end = {"terminated": {"reason": reason, "exitCode": status, "finishedAt": "2030-01-01T00:00:00Z"}}
     run.pods["a"]["status"]["containerStatuses"] = [{"name": "main", "lastState": end}]
     assert run.ask("a") == answer
 

@@ -60,7 +60,7 @@ class RequeuedStep(RecordedJob):
         self.survey = StepSurvey([(f"n{rank}", task | {"rank": rank}) for rank in range(2)])
         monkeypatch.setattr(restorer, "survey_steps", lambda _, steps: dict.fromkeys(steps, self.survey))
         monkeypatch.setattr(restorer, "Cluster", MagicMock())
-        monkeypatch.setattr(restorer, "ClusterExecutor", lambda *_: Mock())
+        monkeypatch.setattr(restorer, "ClusterExecutor", Mock())
         monkeypatch.setattr(restorer, "restore", self._restore)
         monkeypatch.setattr(restorer, "read_stats", lambda *_: self.stats)
         monkeypatch.setattr(restorer, "open_repository", lambda _: Repository.open(folder / "repository"))
@@ -74,12 +74,13 @@ class RequeuedStep(RecordedJob):
             job=STEP_ID, incarnation=0, nodes=[], summary=summary, now=created
         ).snapshot
 
-    def _restore(self, request, executor, *_):
+    def _restore(self, request, *_):
         assert self.record.starts["0"].outcome == "restoring"
         self.tried.append(request.snapshot.snapshot)
         if request.yields_to_checkpoint:
             raise RemoteError(error_document(OwnCheckpointIsNewerError(path="/out/last.ckpt")), "n0")
-        executor.before_changes()
+        if request.before_changes:
+            request.before_changes()
         if self.errors:
             raise self.errors.pop(0)
         return RestoreReport(STEP_ID, request.snapshot.snapshot, in_cluster=True, redone_seconds=40)
