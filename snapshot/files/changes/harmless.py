@@ -31,6 +31,8 @@ _ANY_ENTRY = re.compile(f"{_TRACKERS}|{_CACHES}|{_VERSION_CONTROL}|{_OURS}", re.
 
 _SCHEDULERS_OUTPUT = r"out|[oe]\d+"
 _SOURCE = r"py[cix]?|ipynb|sh|bash|sbatch|slurm|[ch](c|pp|xx)?|cuh?|f90|f|rs|go|java|scala|jl|r|lua|sw[n-p]"
+_BATCH_SCRIPT = "slurm_script"
+"""Slurm's copy of a job's source in the node's spool folder, which it removes when the job leaves."""
 _SUFFIX = re.compile(f"{_SCHEDULERS_OUTPUT}|{_SOURCE}|ckpt|distcp", re.IGNORECASE)
 _WEIGHTS = r"\.(pt|pth|pth\.tar|bin|safetensors|keras|msgpack|pdparams|distcp|ckpt)"
 _HAS_WEIGHTS = re.compile(f"{_WEIGHTS}$", re.IGNORECASE)
@@ -112,6 +114,8 @@ def _name_of(path: str) -> str:
 def _is_harmless_file(folder: str, name: str) -> bool:
     _, dot, suffix = name.rpartition(".")
     if (dot and _SUFFIX.fullmatch(suffix)) or LOG_NAME.search(name):
+        return True
+    if name == _BATCH_SCRIPT:
         return True
     if _CHECKPOINT_WORD.search(name) and _CHECKPOINT_FILE.fullmatch(name):
         return True
