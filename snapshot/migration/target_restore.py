@@ -11,7 +11,7 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.descriptors import needs, node_findings
-from cw_snapshot.snapshot.files.restore.file_changes import backup_name
+from cw_snapshot.snapshot.files.restore.backups import backup_name
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take.required_paths import PathKind
 from cw_snapshot.snapshot.findings import merge_similar, refusals

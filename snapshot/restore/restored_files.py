@@ -357,6 +357,7 @@ class RestoredFiles:
             own=own,
             root=self._root,
             reversible=self.reversible,
+            working=next((Path(path) for path in self._metadata["directories"] if path != "/"), None),
         )
 
     def check_paths(self, images: Path) -> OpenedFiles:

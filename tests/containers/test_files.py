@@ -56,7 +56,7 @@ for n in itertools.count():
     assert "/data/out: the file grew" in engine.run(*into(new)).err
     engine.ok(*into(new), "--files", "rewind")
     counts(new)
-    assert len(list(data.glob("out.cw-tail-*"))) == 1
+    assert len(list(data.rglob("*out.cw-tail-*"))) == 1
     assert new.exec("ls", "-A", "/dev/shm") == ""
 
 

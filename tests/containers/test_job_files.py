@@ -44,13 +44,14 @@ def test_they_come_back_or_get_out_of_the_way(engine, lasting, request, runtime)
     eventually("it has saved", (lasting / "out/step-1").exists)
     old.remove()
     (lasting / "run.sh").write_text("the next experiment")
-    for moves in (1, 0):  # the second snapshot has the script's copy
+    for _ in range(2):  # the second snapshot has the script's copy
         shutil.rmtree(lasting / "tmp")
         new = start(boxes, WAITS, volume, user=1000)
-        assert engine.ok(*into(new), "--files", "set-aside").err.count("set /data/out/step-1 aside") == moves
+        assert engine.ok(*into(new), "--files", "set-aside").err.count("set /data/out/step-1 aside") == 1
         counts(new)
         engine.ok("take", "job", "--stop")
         new.remove()
+        eventually("it is back, although the container is gone", (lasting / "out/step-1").exists)
 
 
 def test_a_standby_sets_a_checkpoint_aside_and_a_new_start_finds_it(engine, lasting, podman):

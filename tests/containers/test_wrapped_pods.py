@@ -146,3 +146,32 @@ def test_a_deleted_job_gets_its_signal_and_is_no_longer_taken(node, engine):
     assert "has got its stop signal" in refused.err
     os.kill(box.pid, signal.SIGALRM)
     assert (box.wait(), box.logs()) == (7, "stopping\n")
+
+
+_SAVES_AT_A_NOTICE = """
+import itertools, os, signal, sys, time
+def save(*_):
+    os.makedirs("/data/out/checkpoint-1")
+    open("/data/out/checkpoint-1/weights", "w").close()
+    sys.exit(143)
+signal.signal(signal.SIGTERM, save)
+for n in itertools.count():
+    print(f"{n}\\n", end="", flush=True)
+    time.sleep(0.02)
+"""
+
+
+def test_a_handlers_checkpoint_is_named_in_the_log_and_outlives_the_job(node):
+    job = node.job(1, ["python3", "-c", _SAVES_AT_A_NOTICE, "--output_dir", "/data/out"])
+    pod, evicted = node.start("first", job, 0)
+    node.wait_for_adoption()
+    assert counts(evicted)
+    assert node.evict(pod, evicted) == 143, evicted.logs()
+    _, successor = node.start("second", job, 0)
+    assert counts(successor) and numbers(successor)[0] > 0, successor.logs()
+    successor.await_log("set /data/out/checkpoint-1 aside")
+    assert successor.logs().count("checkpoint-1 aside") == 1
+    assert not (node.data / "out/checkpoint-1").exists()
+    successor.remove()
+    eventually("it is back", (node.data / "out/checkpoint-1").exists)
+    eventually("nothing of ours is left", lambda: not list(node.data.rglob(".cw-set-aside-*")))

@@ -74,4 +74,4 @@ def test_a_job_moves_to_another_disk_stays_there_and_returns(node, engine):
     assert os.listdir(disk_b) == ["staged"]
     assert (disk_b / "staged/shard").stat().st_uid == 1000
     assert sorted(os.listdir(disk_a / "staged")) == ["shard", "work"], "an equal file needs no backup"
-    assert len(list(disk_a.glob("staged/work/steps.cw-*"))) == 1
+    assert len(list(disk_a.rglob("*steps.cw-*"))) == 1

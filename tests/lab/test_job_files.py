@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -161,6 +162,18 @@ def test_recover_sets_a_later_checkpoint_aside(cluster, lasting, lost_save):
     cluster.lab.kill("n1")
     assert cluster.engine.ok("recover", "train", "--spares", "n3").err.count("checkpoint_0 aside") == 1
     wait_for(cluster, "saved 0", 2)
+
+
+def test_a_checkpoint_stays_aside_through_a_migration_and_returns_at_the_end(cluster, lasting, lost_save):
+    checkpoint = lasting / "out/checkpoints/checkpoint_0"
+    (lasting / "save-0").unlink()
+    cluster.lab.kill("n1")
+    cluster.engine.ok("recover", "train", "--spares", "n3")
+    cluster.migrate("n3", "n4")
+    time.sleep(2)  # the source's keeper has seen its tree end
+    assert not checkpoint.exists()
+    cluster.engine.ok("stop", "train")
+    eventually("it is back", checkpoint.exists)
 
 
 def test_no_checkpoint_is_moved_where_a_job_on_other_nodes_works(cluster, lasting, lost_save):

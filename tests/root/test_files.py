@@ -69,7 +69,7 @@ def test_rewind(engine: Engine) -> None:
     out, _ = taken_and_stopped(engine)
     before = out.read_bytes()
     engine.restore("latest:writer", "--files", "rewind")
-    (tail,) = engine.folder.glob("out.txt.cw-tail-*")
+    (tail,) = engine.folder.rglob("*out.txt.cw-tail-*")
     eventually("it writes", lambda: out.stat().st_size > len(before) - tail.stat().st_size + 50)
     engine.stop("writer")
     found = numbers(out)
@@ -81,7 +81,7 @@ def test_what_was_saved_is_not_overwritten(engine: Engine) -> None:
     out, _ = taken_and_stopped(engine)
     for count in (1, 2):
         engine.restore("latest:writer", "--files", "rewind")
-        assert len(list(engine.folder.glob("out.txt.cw-tail-*"))) == count
+        assert len(list(engine.folder.rglob("*out.txt.cw-tail-*"))) == count
         size = out.stat().st_size
         eventually("it writes", lambda size=size: out.stat().st_size > size)
         engine.stop("writer")
@@ -282,7 +282,7 @@ def test_no_file_is_cut_for_a_snapshot_that_is_not_whole(engine: Engine) -> None
         assert engine.run("restore", "latest:writer", "--files", "rewind").code == 7
         aside.rename(pack)
     assert out.read_bytes() == before
-    assert not list(engine.folder.glob("out.txt.cw-*"))
+    assert not list(engine.folder.rglob("*out.txt.cw-*"))
 
 
 def test_a_failed_restore_tells_what_it_has_changed(engine: Engine) -> None:
@@ -297,7 +297,7 @@ def test_a_failed_restore_tells_what_it_has_changed(engine: Engine) -> None:
     pack.write_bytes(data)
     done = engine.run("restore", "latest:writer", "--files", "rewind", "--json")
     assert done.code == 7
-    (tail,) = engine.folder.glob("out.txt.cw-tail-*")
+    (tail,) = engine.folder.rglob("*out.txt.cw-tail-*")
     assert any(str(tail) in line and "stays so" in line for line in done.json["evidence"]), done.out
     assert out.read_bytes() + tail.read_bytes() == before
     engine.assert_clean()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.checks.job_log import write_to_stderr
+from cw_snapshot.coordinator.node.jobs.job_output import write_to_stderr
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.preflight.running import CheckHistory

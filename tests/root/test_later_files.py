@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import subprocess
 import sys
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -35,12 +37,14 @@ class Saver:
         eventually("it has saved", lambda: self.engine.log("job").count(f"saved {number}") == times)
         (self.folder / f"save-{number}").unlink()
 
-    def lose_a_save(self, *arguments):
+    def lose_a_save(self, *arguments, before_the_end=""):
         """checkpoint_0 is older than the snapshot, and checkpoint_1 is newer."""
         self.start(*arguments)
         self.save(0)
         self.engine.take("job")
         self.save(1)
+        if before_the_end:
+            subprocess.run(["sh", "-c", before_the_end], cwd=self.folder, user="nobody", check=True)
         self.engine.stop("job")
 
     @property
@@ -80,10 +84,52 @@ def test_the_job_repeats_its_save_and_nothing_is_deleted(engine, lasting, saver)
     assert "warning" not in engine.ok("ps", "--all").err
 
 
+def test_a_checkpoint_returns_once_the_job_has_deleted_its_namesake(engine, lasting, saver):
+    saver.lose_a_save()
+    weights = lasting / "out/checkpoints/checkpoint_1/weights"
+    first = weights.read_text()
+    engine.ok(*SET_ASIDE)
+    saver.save(1, times=2)
+    saver.save(2)
+    eventually("the job's log says so", lambda: any("saved again" in line for line in engine.log("job")))
+    assert weights.read_text() != first
+    shutil.rmtree(weights.parent)
+    eventually(
+        "the log names it", lambda: any(f"put {weights.parent} back" in line for line in engine.log("job"))
+    )
+    assert weights.read_text() == first
+    assert list(lasting.rglob(".cw-*")) == []
+
+
+def test_a_checkpoint_returns_at_the_end_and_leaves_again_for_a_later_snapshot(engine, lasting, saver):
+    saver.lose_a_save()
+    engine.ok(*SET_ASIDE)
+    engine.take("job", "--stop")
+    eventually("nothing of ours is left", lambda: not list(lasting.rglob(".cw-*")))
+    assert saver.checkpoints == ["checkpoint_0", "checkpoint_1"]
+    assert "checkpoint_1 aside" in engine.ok(*SET_ASIDE).err
+    saver.save(1, times=2)
+
+
+def test_a_persons_copy_stays(engine, lasting, saver):
+    saver.lose_a_save(before_the_end="mkdir keep; cp -r out/checkpoints/checkpoint_1 keep/")
+    assert "keep/checkpoint_1 is not set aside" in engine.ok(*SET_ASIDE).err
+    assert (os.listdir(lasting / "keep"), saver.checkpoints) == (["checkpoint_1"], ["checkpoint_0"])
+
+
+def kill_keeper(engine):
+    (lock,) = engine.state.resolve().rglob("keeper.lock")
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError):
+            if any(descriptor.readlink() == lock for descriptor in Path("/proc", pid, "fd").iterdir()):
+                os.kill(int(pid), signal.SIGKILL)
+
+
 def test_a_new_start_on_another_machine_gets_them_back(engine, lasting, saver):
     saver.lose_a_save()
     engine.ok(*SET_ASIDE)
     assert saver.checkpoints == ["checkpoint_0"]
+    kill_keeper(engine)  # as the death of its machine does
     engine.stop("job")
     shutil.rmtree(engine.state)
     assert saver.start() == "found checkpoint_0 checkpoint_1"
@@ -97,6 +143,7 @@ def test_a_newer_snapshot_gets_back_what_it_knew(engine, saver):
     newer = engine.take("job", "--stop")["snapshot"]
     engine.restore(older, "--files", "set-aside")
     assert saver.checkpoints == []
+    kill_keeper(engine)
     engine.stop("job")
     engine.restore(newer)
     assert saver.checkpoints == ["checkpoint_0"]

@@ -126,7 +126,7 @@ def test_what_another_user_has_closed(engine: Engine, team: Path, monkeypatch: p
     shell("nobody", team, "echo later >> data")
     engine.restore("latest:job", "--files", "rewind")
     engine.wait_lines("job", 1)
-    (tail,) = team.glob("data.cw-*")
+    (tail,) = team.rglob("*data.cw-*")
     assert (tail.owner(), tail.read_text(), (team / "drop/own").owner()) == ("nobody", "later\n", "nobody")
 
 

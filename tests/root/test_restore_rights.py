@@ -112,7 +112,7 @@ def test_roots_own_link_is_followed_and_a_tail_is_private(engine: Engine, home: 
     as_user(home, "echo later >> work/out")
     home.symlink_to(home.rename(home.with_name("mounted-elsewhere")))
     engine.restore("latest:job", "--files", "rewind")
-    (tail,) = home.glob("work/out.cw-*")
+    (tail,) = home.resolve().rglob("*out.cw-*")
     assert (tail.read_text(), tail.stat().st_mode & 0o777, tail.stat().st_uid) == ("later\n", 0o600, NOBODY)
 
 

@@ -130,7 +130,7 @@ def assert_resumed(site, job, *ranks: str) -> None:
     for rank in ranks:
         (numbers,) = site.runs(job, rank)
         assert numbers == list(range(len(numbers)))
-    assert "cw-" not in site.output(job)
+    assert "cw-" not in site.output_without_file_notes(job)
 
 
 def test_jobs_resume_with_their_files_unless_the_image_has_changed(site, containers):

@@ -95,7 +95,7 @@ def test_a_script(site, reference, name, event):
     assert site.finish(job) == ("FAILED", "3:0")
     assert_resumed(site, "out", reference(program, nodes))
     assert site.output(job).count("evaluated") == script.count("evaluated")
-    assert "cw-" not in site.output(job).replace(str(site.folder), "")
+    assert "cw-" not in site.output_without_file_notes(job).replace(str(site.folder), "")
 
 
 @pytest.mark.parametrize("event", ["preemption", "failure"])

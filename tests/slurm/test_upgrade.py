@@ -74,7 +74,7 @@ def assert_it_has_run_once(site: SlurmSite, job: str, name: str) -> None:
     for rank in range(2):
         (numbers,) = site.runs(job, f"{name}{rank}")
         assert numbers == list(range(len(numbers)))
-    assert "cw-" not in site.output(job)
+    assert "cw-" not in site.output_without_file_notes(job)
 
 
 def test_no_job_dies_or_starts_from_the_top(site, installations, lasting):

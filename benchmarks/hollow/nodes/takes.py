@@ -249,13 +249,14 @@ class HollowRestore(TreeBuilder):
         return no_changes()
 
     def later_files(self, *_: object) -> SimpleNamespace:
-        moves = SimpleNamespace(finish=nothing)
+        moves = SimpleNamespace(finish=no_findings)
         entries = [SimpleNamespace(path="/data/events.1", is_checkpoint=False)]
         return SimpleNamespace(
             yield_to_checkpoint=nothing,
             put_back=list,
             search=nothing,
             set_aside=no_findings,
+            inodes_aside=no_findings,
             entries=entries,
             unfinished=[],
             moves=moves,

@@ -55,11 +55,15 @@ def start_watcher(
     gpu: bool = False,
 ) -> None:
     """Have a running tree checked from now on, if it is to be checked and has no watcher yet. Never raises:
-    the job does not need its watcher.
+    the job does not need its watcher. If checkpoints are set aside for the tree, also start its keeper.
 
     :param settings: None if this process has them in its environment.
     :param environment: the job's; None to read that of its root process.
     """
+    if record.set_aside:
+        from cw_snapshot.coordinator.node.jobs.keeper_start import start_keeper  # late: `run` needs none
+
+        start_keeper(record, _helper_environment(settings))
     with dropping(OSError, CwError):  # the job has ended
         if environment is None:
             environment = _environment_of(record.root_pid)
@@ -101,12 +105,16 @@ def _environment_of(pid: int) -> dict[str, str]:
     return {name: value for name, _, value in assignments}
 
 
+def _helper_environment(settings: Settings | None) -> dict[str, str]:
+    environment = {name: value for name, value in os.environ.items() if name not in _NOT_PASSED}
+    environment |= settings.to_environment() if settings else log_variables()
+    return without_store_keys(environment, ()) | {"OPENBLAS_NUM_THREADS": "1"}
+
+
 def _spawn(
     root_pidfd: int, first_wait: float, store: JobStore, record: JobRecord, settings: Settings | None
 ) -> None:
-    environment = {name: value for name, value in os.environ.items() if name not in _NOT_PASSED}
-    environment |= settings.to_environment() if settings else log_variables()
-    environment = without_store_keys(environment, ()) | {"OPENBLAS_NUM_THREADS": "1"}
+    environment = _helper_environment(settings)
     folder = Path(record.status).parent
     command = python_module(_WATCHER, root_pidfd, first_wait, folder, store.state_dir, record.id)
     watcher = HelperProcess(

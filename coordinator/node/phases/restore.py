@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.node.phases.restoring.addresses import (
 )
 from cw_snapshot.coordinator.node.phases.restoring.later_entries import LaterEntries
 from cw_snapshot.coordinator.node.phases.restoring.streams import RestoreStreams, size_of
+from cw_snapshot.coordinator.node.phases.restoring.touched_files import TouchedFiles
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
@@ -121,6 +122,7 @@ class RestoreParticipant(Participant):
         """The job's record at the time of the take, with what the coordinator has added for this restore."""
         self._container_limits = ContainerLimits(request.into.pid) if request.into else None
         self._later = LaterEntries(request)
+        self._touched = TouchedFiles(request.into, request.tree)
         self._nft_table = old_addresses.table_name(request.job)
         self.pause_limit = context.settings.pause_limit.total_seconds()
 
@@ -310,8 +312,8 @@ class RestoreParticipant(Participant):
 
         # The later checkpoints are set aside as late as possible, but before any tree runs.
         # The coordinator asks for that by sending `other_jobs`, whose folders must be left alone.
-        if "other_jobs" in self._later_input:
-            self._later.set_aside(self._later_input["other_jobs"])
+        moves = self._later.set_aside(self._later_input.get("other_jobs"))
+        self._touched.tell([*tree_restore.notes, *moves], has_failed=False)
         if self._lease_guard:
             self._lease_guard.confirm()
         self.stopped_since = runtime.monotonic()  # time spent writing pages does not count
@@ -348,6 +350,7 @@ class RestoreParticipant(Participant):
             owner=self._record.get("owner", ""),
             start_findings=self._start_findings,
         )
+        record = replace(record, set_aside=self._later.inodes_aside)
         if "gpu" in reader.metadata:
             record = replace(record, labels=choice.as_gpu_job(record.labels))
         into = self._request.into
@@ -399,7 +402,7 @@ class RestoreParticipant(Participant):
                 "the job's output goes to the same place as before the snapshot, not to the job's log"
             )
         start_watcher(self._store, record, self._settings, gpu=has_gpus)
-        return {"notes": tree_restore.notes, "log": record.log, "init": record.init}
+        return {"notes": list(map(str, tree_restore.notes)), "log": record.log, "init": record.init}
 
     def _nccl_up(self, record: JobRecord) -> None:
         """Have the restored ranks recreate their NCCL communicators, at their new addresses."""
@@ -435,7 +438,8 @@ class RestoreParticipant(Participant):
             if isinstance(error, CwError):
                 error.evidence += [f"stays so: {note}" for note in self._tree_operation.notes]
             self._tree_operation.abort()
-        self._later.undo()
+        notes = self._tree_operation.notes if self._tree_operation else []
+        self._touched.tell([*notes, *self._later.undo()], has_failed=True)
         if self._addresses_translated:
             with dropping(procfs.ProcessGoneError), network_of(self._request.into):
                 old_addresses.remove(self._nft_table)

@@ -36,6 +36,7 @@ class JobRecordJson(JobFields, total=False):
     log: str
     status: str
     root: int
+    set_aside: list[int]
 
 
 class LeaseJson(TypedDict):

@@ -179,6 +179,10 @@ class JobRecord:
     """The preflight findings from the start of this incarnation; see :mod:`start_findings`."""
     mentioned_paths: list[str] = field(default_factory=list)
     """The paths in the variables that `run` has given the job. It may write there."""
+    set_aside: list[int] = field(default_factory=list)
+    """The inode numbers of the checkpoints that were aside when this tree was restored. They may return
+    after a take, and a restore of that snapshot must then move them again.
+    """
 
     @property
     def root_pid(self) -> int:

@@ -20,8 +20,10 @@ from cw_snapshot._system.launcher import INHERIT, NULL, HelperProcess, python_mo
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.jobs.job_output import tell_job
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.standbys import process_key
 from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW, read_switch
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.slurm.documents import restore_hold
@@ -256,7 +258,8 @@ def _put_back(caller: CallingTask, record: SlurmJobRecord) -> None:
             if not job or not job.restored_from:
                 continue
             if step not in record.running:
-                CheckpointMoves(step.id, [step.folder], job.command, ROOT, of_account(record.uid)).put_back()
+                moves = CheckpointMoves(step.id, [step.folder], job.command, ROOT, of_account(record.uid))
+                tell_job(moves.put_back(), process_key(caller.peer.pid, caller.peer.starttime))
 
 
 def _run_restorer(caller: CallingTask, seconds_left: int) -> None:

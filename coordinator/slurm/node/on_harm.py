@@ -6,8 +6,8 @@ import logging
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.node.checks.job_log import write_to_stderr
 from cw_snapshot.coordinator.node.gpu_harm.marks import HarmMark
+from cw_snapshot.coordinator.node.jobs.job_output import write_to_stderr
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.schedulers import slurm_queue

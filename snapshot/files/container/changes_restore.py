@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot._text import first_lines
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.change_notes import FileChangeNote
 from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, of_container
 from cw_snapshot.snapshot.files.container.arrived_streams import ArrivedStreams
 from cw_snapshot.snapshot.files.container.changes_contents import ChangedContents, fetch_stream
@@ -44,7 +45,8 @@ from cw_snapshot.snapshot.files.container.restore_marks import (
 from cw_snapshot.snapshot.files.container.task_changes import turn_to_write
 from cw_snapshot.snapshot.files.container.volumes.restore import RestoredVolumes, split_entries
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, backup_name
+from cw_snapshot.snapshot.files.restore.backups import backup_name
+from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
@@ -161,7 +163,9 @@ class RestoredChanges:
                     writer.rename(path, backup)
                     parent = path.rpartition("/")[0]
                     existing[f"{parent}/{backup}"] = existing[path]
-                    notes.append(f"rewrote {path}, its former content is beside it in {backup}")
+                    notes.append(
+                        FileChangeNote(f"rewrote {path}, its former content is beside it in {backup}")
+                    )
                 as_its_user(self._root, lambda: writer.write(entries, contents, existing))
                 self.volumes.write(on_volumes, contents, tag, notes)
             except OSError as error:

@@ -34,7 +34,7 @@ _FOLDER_COST = 25
 """What opening a folder takes from the budget :data:`MOST_NAMES`."""
 _SAMPLED_FILES = 64
 _NOT_OUTPUT = re.compile(r"\..*|.*\.cw-.*|__pycache__|(site|dist)-packages|node_modules", re.DOTALL)
-_HOLDS_CHECKPOINTS = re.compile(r"checkpoints?|ckpts?", re.IGNORECASE)
+HOLDS_CHECKPOINTS = re.compile(r"checkpoints?|ckpts?", re.IGNORECASE)
 
 
 class PostSnapshotEntry(NamedTuple):
@@ -51,6 +51,8 @@ class PostSnapshotSearch:
 
     :param skipped: folders that are not entered.
     :param devices: the only file systems to search; None for all.
+    :param returned: the inode numbers of the checkpoints that were aside at the snapshot. One that has come
+        back since counts as new.
     """
 
     def __init__(
@@ -61,7 +63,9 @@ class PostSnapshotSearch:
         until: float,
         skipped: Collection[str] = (),
         devices: Collection[int] | None = None,
+        returned: Collection[int] = (),
     ) -> None:
+        self._returned = returned
         self._root = root
         self._uids = uids
         self._since = since
@@ -73,6 +77,8 @@ class PostSnapshotSearch:
         self._listed = set(NOBODYS)
         """The folders not to list again. It starts with those in which every program writes, such as /tmp."""
         self._entries: dict[str, PostSnapshotEntry] = {}
+        self.checkpoints: list[str] = []
+        """The folders that are named like a checkpoint, of any age and owner."""
         self.unfinished: list[str] = []
         """Folders that were not listed to their end."""
 
@@ -126,7 +132,7 @@ class PostSnapshotSearch:
             self._names_left -= _FOLDER_COST
             with suppress(OSError):  # it is gone, or closed to the user
                 for name, is_new in self._scan_folder(folder):
-                    holds_checkpoints = _HOLDS_CHECKPOINTS.fullmatch(name)
+                    holds_checkpoints = HOLDS_CHECKPOINTS.fullmatch(name)
                     if holds_checkpoints or depth > 1:
                         subfolder = f"{folder}/{name}"
                         # Promising folders go first, or a data set's many folders could use up the budget.
@@ -154,7 +160,11 @@ class PostSnapshotSearch:
                     if has_new_entries:
                         with suppress(OSError):  # removed meanwhile
                             self._record_if_new(path, entry)
-                    if entry.is_dir(follow_symlinks=False) and not is_checkpoint_folder(path):
+                    if not entry.is_dir(follow_symlinks=False):
+                        continue
+                    if is_checkpoint_folder(path):
+                        self.checkpoints.append(path)
+                    else:
                         is_new = path in self._entries
                         yield entry.name, is_new
 
@@ -164,7 +174,9 @@ class PostSnapshotSearch:
             return
         is_folder = stat.S_ISDIR(entry_stat.st_mode)
         created = birth_time(Path(entry.path)) or self._oldest_time(path, entry_stat)
-        if self._since < created <= self._until:
+        # The rename that has put it back has also set its ctime.
+        has_returned = entry_stat.st_ino in self._returned and is_checkpoint_folder(path)
+        if has_returned or self._since < created <= self._until:
             self._entries[path] = PostSnapshotEntry(
                 path, created, entry_stat.st_ino, is_checkpoint=is_folder and is_checkpoint_folder(path)
             )

@@ -11,6 +11,8 @@ A restore's steps are:
    and renames the checkpoints.
 3. :meth:`CheckpointMoves.finish` makes the moves final if the job runs, and else undoes them.
 
+While the job runs, and at its end, :meth:`CheckpointMoves.put_back_claimed` undoes them (:mod:`.rotation`).
+
 Invariant: a folder is moved only after a record of that is durable in a journal, and nothing is deleted or
 replaced. Journals lie in folders that the job's command line leads to, and not in a state directory: the job
 may next start on any node, while this one is dead.
@@ -24,17 +26,18 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
 from posixpath import basename, dirname, join
 
 from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess, bare_python
+from cw_snapshot.snapshot.files.change_notes import FileChangeNote
 from cw_snapshot.snapshot.files.later import folders, journal, undo
 from cw_snapshot.snapshot.files.later.journal import MoveRecord
 from cw_snapshot.snapshot.files.later.undo import PendingMove
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.credentials import Credentials, as_ourselves, call_as
+from cw_snapshot.snapshot.files.restore.backups import mount_of
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, lstat_path, open_path, resolve, stat_path
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
@@ -83,6 +86,8 @@ class CheckpointMoves:
         """The folders that may have a journal."""
         self._pending: list[PendingMove] = []
         """The moves that are recorded but not final. :meth:`_record` adds to it."""
+        self._moved: dict[str, str] = {}
+        """The old path of each checkpoint that this object has moved, by its new name."""
         self._opened = ExitStack()
         self._private_folder_fds: dict[str, int] = {}
 
@@ -134,7 +139,9 @@ class CheckpointMoves:
                     if os.lstat(move.name, dir_fd=move.origin).st_ino != record["inode"]:
                         raise OSError(errno.ESTALE, "it has been replaced meanwhile")
                     os.rename(move.name, move.new_name, src_dir_fd=move.origin, dst_dir_fd=move.aside)
-                    lines.append(f"set {record['origin']} aside, as {record['aside']}")
+                    self._moved[move.new_name] = record["origin"]
+                    moved = f"set {record['origin']} aside, as {record['aside']}"
+                    lines.append(FileChangeNote(f"{moved}, until the job has saved a later one or ends"))
                 except OSError as error:
                     lines.extend(self._failure_lines(record["origin"], error))
                     move.undo()
@@ -203,7 +210,7 @@ class CheckpointMoves:
         """
         grandparent = stat_path(dirname(parent), self._root)
         is_users = grandparent.st_uid == os.geteuid() and not grandparent.st_mode & stat.S_ISVTX
-        is_same_mount = _mount_of(parent, self._root) == _mount_of(dirname(parent), self._root)
+        is_same_mount = mount_of(parent, self._root) == mount_of(dirname(parent), self._root)
         return dirname(parent) if is_users and is_same_mount else parent
 
     def _start_undoer(self) -> None:
@@ -216,13 +223,17 @@ class CheckpointMoves:
         undoer.stdin.write(json.dumps([user, self._pending]).encode())
         undoer.stdin.flush()
 
-    def finish(self, *, job_runs: bool) -> None:
-        """Make the moves final, or undo them."""
+    def finish(self, *, job_runs: bool) -> list[str]:
+        """Make the moves final, or undo them. Return a line about each checkpoint that is back."""
+        lines: list[str] = []
 
         def conclude() -> None:
             for move in self._pending:
                 if not job_runs:
                     move.undo()
+                    origin = self._moved.get(move.new_name)
+                    if origin and exists(origin, self._root):
+                        lines.append(FileChangeNote(f"put {origin} back, since the restore has failed"))
                     continue
                 for journal_fd in move.journals:
                     with suppress(OSError):  # the next restore then puts it back, and moves it again
@@ -237,6 +248,7 @@ class CheckpointMoves:
             call_as(self._who, conclude)
         self._pending = []
         self._close()
+        return lines
 
     def _close(self) -> None:
         """Remove the private folders that are empty, close our descriptors, and end the undoing process."""
@@ -268,10 +280,76 @@ class CheckpointMoves:
                 restore_died = name.endswith(journal.PENDING)
                 if was_in_place or restore_died:
                     lines += self._put_back(record, journal_fd, name)
+                else:
+                    with suppress(OSError):  # this voids the claims of earlier incarnations
+                        os.utime(name, dir_fd=journal_fd, follow_symlinks=False)
             return list(dict.fromkeys(lines))
 
         try:
             return call_as(self._who, undo_all)
+        finally:
+            self._close()
+
+    def inodes(self, devices: Collection[int] | None) -> list[int]:
+        """Return the inode numbers of the checkpoints that are aside now, also by pending moves.
+
+        :param devices: the only file systems that count; None for all.
+        """
+
+        def read_all() -> list[int]:
+            inodes = set()
+            for record, _, _ in self._read_journals():
+                with suppress(OSError):  # it is on another node's own disk
+                    aside = lstat_path(record["aside"], self._root)
+                    if devices is None or aside.st_dev in devices:
+                        inodes.add(record["inode"])
+            return sorted(inodes)
+
+        return call_as(self._who, read_all)
+
+    def claims(self, inodes: Collection[int]) -> tuple[list[str], dict[str, int]]:
+        """Return the folders that have a journal, and a claim on each record of these checkpoints.
+
+        A claim is the record's mtime, by its folder and name. The next restore changes that, so that a late
+        process of this incarnation puts nothing into the way of the next.
+        """
+
+        def read_all() -> tuple[list[str], dict[str, int]]:
+            records = ((fd, name) for record, fd, name in self._read_journals() if record["inode"] in inodes)
+            claims = dict(self._claim(journal_fd, name) for journal_fd, name in records)
+            return list(self._private_folder_fds), claims
+
+        try:
+            return call_as(self._who, read_all)
+        finally:
+            self._close()
+
+    def _claim(self, journal_fd: int, name: str) -> tuple[str, int]:
+        parent = next(parent for parent, fd in self._private_folder_fds.items() if fd == journal_fd)
+        return join(parent, name), os.lstat(name, dir_fd=journal_fd).st_mtime_ns
+
+    def put_back_claimed(self, claims: Mapping[str, int], is_due: Callable[[MoveRecord], bool]) -> list[str]:
+        """Undo the claimed moves that are due, and return a line about each.
+
+        :param is_due: is called with the user's credentials.
+        """
+
+        def undo_due() -> list[str]:
+            lines = []
+            for record, journal_fd, name in sorted(self._read_journals(), key=lambda read: read[0]["moved"]):
+                with suppress(OSError):  # another process has put it back
+                    if self._claim(journal_fd, name) not in claims.items() or not is_due(record):
+                        continue
+                    lines += self._put_back(record, journal_fd, name)
+                    # It was on this node when it was claimed. So it is back, or has been deleted since.
+                    try:
+                        lstat_path(record["aside"], self._root)
+                    except FileNotFoundError:
+                        os.unlink(name, dir_fd=journal_fd)
+            return lines
+
+        try:
+            return call_as(self._who, undo_due)
         finally:
             self._close()
 
@@ -295,7 +373,7 @@ class CheckpointMoves:
                     yield record, journal_fd, name
 
     def _put_back(self, record: MoveRecord, journal_fd: int, name: str) -> list[str]:
-        lines = []
+        lines: list[str] = []
         try:
             if exists(record["aside"], self._root):
                 aside_fd = self._open_private_folder(dirname(dirname(record["aside"])), make=False)
@@ -305,7 +383,7 @@ class CheckpointMoves:
                     os.rename(
                         aside_name, basename(record["origin"]), src_dir_fd=aside_fd, dst_dir_fd=origin.fd
                     )
-                lines.append(f"put {record['origin']} back, which a restore had set aside")
+                lines.append(FileChangeNote(f"put {record['origin']} back, which a restore had set aside"))
             # The record stays until the checkpoint is seen to be back: it may be on another node's own disk.
             if lstat_path(record["origin"], self._root).st_ino == record["inode"]:
                 os.unlink(name, dir_fd=journal_fd)
@@ -319,11 +397,3 @@ class CheckpointMoves:
                 )
                 lines.append(f"{record['aside']} is not put back as {record['origin']}: {why}")
         return lines
-
-
-def _mount_of(folder: str, root: Root) -> str:
-    """Return the id of a folder's mount. No rename crosses mounts, even two of the same file system."""
-    with open_path(folder, root) as handle, as_ourselves():
-        fdinfo = procfs.fdinfo(os.getpid(), handle.fd)
-    _, _, after_label = fdinfo.partition("mnt_id:")
-    return after_label.partition("\n")[0]

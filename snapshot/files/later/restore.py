@@ -20,6 +20,7 @@ from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.contents import NODE_LOCAL, devices_below
 from cw_snapshot.snapshot.files.later import folders, mentions
+from cw_snapshot.snapshot.files.later.authorship import CheckpointAuthorship
 from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY, PostSnapshotEntry, PostSnapshotSearch
 from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.snapshot.files.later.moves import MOST_MOVES, CheckpointMoves, real_folder, writable_mounts
@@ -68,6 +69,8 @@ class PostSnapshotFiles:
         self.moves = CheckpointMoves(
             job, [working or self._job_folders["working"][0]], command, root, self._who
         )
+        self._returned: Collection[int] = ()
+        self._seen_checkpoints: list[str] = []
         self.entries: list[PostSnapshotEntry] = []
         self.unfinished: list[str] = []
         """Folders that were too large to search."""
@@ -113,20 +116,27 @@ class PostSnapshotFiles:
         """Undo those moves of earlier restores that don't fit this snapshot, and return a line about each."""
         return self.moves.put_back(self._snapshot_time)
 
-    def search(self, until: float, skipped: Collection[str], *, only_local: bool) -> None:
+    def search(
+        self, until: float, skipped: Collection[str], returned: Collection[int] = (), *, only_local: bool
+    ) -> None:
         """Find what the job's user has made since the snapshot, and put it into :attr:`entries`.
 
         :param until: the job's end, in seconds since 1970.
         :param skipped: folders that are not entered.
+        :param returned: the inode numbers of the checkpoints that were aside at the snapshot.
         :param only_local: search only this node's file systems, since another tree searches the shared ones.
         """
-        if until <= self._snapshot_time:
+        if until <= self._snapshot_time and not returned:
             return
+        self._returned = returned
         devices = devices_below(self._root, NODE_LOCAL) if only_local else None
-        search = PostSnapshotSearch(self._root, self._users, self._snapshot_time, until, skipped, devices)
+        search = PostSnapshotSearch(
+            self._root, self._users, self._snapshot_time, until, skipped, devices, returned
+        )
         self._job_folders = call_as(self._who, self._resolve_job_folders)
         self.entries = call_as(self._who, partial(search.run, self._job_folders))
         self.unfinished = search.unfinished
+        self._seen_checkpoints = search.checkpoints
 
     def _resolve_job_folders(self) -> JobFolders:
         """Return this job's resolved folders. They include the targets of variables and links that are named
@@ -167,7 +177,15 @@ class PostSnapshotFiles:
             job: call_as(self._who, partial(self._resolve_other_job, other_folders))
             for job, other_folders in others.items()
         }
+        # An earlier restore has judged those that have returned.
+        new = [entry.path for entry in checkpoints if entry.inode not in self._returned]
+        authorship = CheckpointAuthorship(
+            self._job_folders, new, self._seen_checkpoints, self._snapshot_time, self._root
+        )
         reasons = {entry: self._why_it_stays(entry.path, others) for entry in checkpoints[:MOST_MOVES]}
+        for entry, why in reasons.items():
+            if not why and entry.path in new:
+                reasons[entry] = call_as(self._who, partial(authorship.why_not_the_jobs, entry.path))
         lines = [f"{entry.path} is not set aside: {why}" for entry, why in reasons.items() if why]
         if len(checkpoints) > MOST_MOVES:
             lines.append(f"only the first {MOST_MOVES} of {len(checkpoints)} checkpoints can be set aside")
@@ -189,6 +207,10 @@ class PostSnapshotFiles:
             [(entry.path, entry.inode, entry.created) for entry in chosen], is_lasting
         )
         return lines + call_as(self._who, partial(self._stale_pointers, chosen))
+
+    def inodes_aside(self, *, only_local: bool) -> list[int]:
+        """Return the inode numbers of the checkpoints that stay aside if the job runs."""
+        return self.moves.inodes(devices_below(self._root, NODE_LOCAL) if only_local else None)
 
     def _stale_pointers(self, checkpoints: Sequence[PostSnapshotEntry]) -> list[str]:
         """Return a line about each file or link such as DeepSpeed's `latest` beside a moved checkpoint."""

@@ -20,7 +20,9 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.change_notes import FileChangeNote
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.backups import backup_name, backup_path
 from cw_snapshot.snapshot.files.restore.comparison import (
     FilesDifferError,
     redirected_path,
@@ -35,10 +37,6 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, e
 WriteStoredFile = Callable[[FileRecord, int], None]
 """A callback that writes the contents of a file that is stored in the snapshot to the descriptor of a new
 file.
-"""
-_LONGEST_STEM = 200
-"""How many bytes of a file's name are kept in the name of its backup, so that the backup's suffix fits into
-NAME_MAX.
 """
 _SHARED_MEMORY = "/dev/shm/"
 _Fill = Callable[[int], None]
@@ -68,17 +66,19 @@ def apply(
     own: Path | None = None,
     root: Root = ROOT,
     reversible: bool = False,
+    working: Path | None = None,
 ) -> dict[int, ImageEdit]:
     """Create, truncate, replace or copy each of the job's files, as the restore has decided.
 
     :param redirect_to: the folder for the job's copies under `--files redirect`.
-    :param tag: a text that goes into the names of the backups saved next to a file.
+    :param tag: a text that goes into the names of backups.
     :param own: the incarnation's folder, which gets the snapshot's copies of our own binaries (cw-ranks and
         our libraries).
     :param notes: receives a line for the user right after each change, so that it is reported even if the
         next one fails.
     :param reversible: also save the files in /dev/shm that are replaced, and the caller deletes those
         backups. Otherwise they get none: each restore would leave one more in the node's memory.
+    :param working: the job's working folder, which gets the backups if it can.
     :returns: the edits that criu's images need to match, by criu's file id.
     """
     edits: dict[int, ImageEdit] = {}
@@ -100,8 +100,11 @@ def apply(
         # A file that is open several times is changed once, but each of its records needs an edit.
         if record.path not in applied_paths:
             applied_paths.add(record.path)
-            saves = reversible or not record.path.startswith(_SHARED_MEMORY)
-            notes += _apply_one(decision, new_path or Path(record.path), write_stored, tag, root, saves=saves)
+            backup = _choose_backup(decision, tag, working, root, reversible=reversible)
+            lines = _apply_one(decision, new_path or Path(record.path), write_stored, backup, root)
+            # What is in /dev/shm counts as the job's memory, and a redirected file is left as it is.
+            is_touched = not (new_path or record.path.startswith(_SHARED_MEMORY))
+            notes += map(FileChangeNote if is_touched else str, lines)
 
         if new_path:
             # A copy that is created with a user's credentials may not get the recorded mode.
@@ -126,13 +129,29 @@ def _own_binary_path(name: str, incarnation_folder: Path, used_paths: Collection
     return incarnation_folder / str(len(used_paths)) / "native" / name if usual in used_paths else usual
 
 
+def _choose_backup(
+    decision: FileDecision, tag: str, working: Path | None, root: Root, *, reversible: bool
+) -> Path | None:
+    """Return where to keep the bytes that a decision removes from a file; None if none are kept."""
+    path = Path(decision.record.path)
+    if decision.act is FileAction.REWIND:
+        return backup_path(path, f"tail-{tag}", working, root)
+    if decision.act is not FileAction.REWRITE:
+        return None
+    if reversible:  # an aborted migration looks for it there
+        return path.with_name(backup_name(path, tag, root))
+    if decision.record.path.startswith(_SHARED_MEMORY):
+        return None
+    return backup_path(path, tag, working, root)
+
+
 def _apply_one(
-    decision: FileDecision, path: Path, write_stored: WriteStoredFile, tag: str, root: Root, *, saves: bool
+    decision: FileDecision, path: Path, write_stored: WriteStoredFile, backup: Path | None, root: Root
 ) -> Iterator[str]:
     """Create, truncate, replace or copy one file as the restore has decided, and yield lines that tell the
     user so.
 
-    :param saves: keep a file that is replaced under another name.
+    :param backup: where to keep a cut tail, or a file that is replaced.
     """
     record = decision.record
     fill: _Fill
@@ -151,7 +170,7 @@ def _apply_one(
                 create(root, path, replace(record, mtime_ns=0), lambda _: None)
             yield f"created {path}"
         case FileAction.REWIND:
-            backup = _unused_path(path, f".cw-tail-{tag}", root)
+            assert backup is not None
             with _hold_regular(root, record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
                 create(root, backup, private, partial(_copy, file, record.size, file.stat.st_size))
@@ -161,39 +180,18 @@ def _apply_one(
                     with suppress(PermissionError):
                         os.utime(opened.fileno(), ns=(record.mtime_ns, record.mtime_ns))
             yield f"cut {path} back to {record.size} bytes, the tail is in {backup}"
-        case FileAction.REWRITE if not saves:
+        case FileAction.REWRITE if backup is None:
             create(root, path, record, fill, overwrite=True)
             yield f"rewrote {path}"
         case FileAction.REWRITE:
             # A new file: another process that has the old one mapped must not see it change.
-            backup = path.with_name(backup_name(path, tag, root))
-            _create_as_it_was(root, path, record, fill, backup=backup.name)
+            _create_as_it_was(root, path, record, fill, backup)
             yield f"rewrote {path}, its former content is in {backup}"
         case FileAction.REDIRECT:
             create(root, path, record, fill)
             yield f"redirected {record.path} to {path}"
     if decision.unproven:
         yield f"{record.path}: its first {record.size} bytes could not be fully compared with the snapshot"
-
-
-def backup_name(path: str | Path, tag: str, root: Root = ROOT) -> str:
-    """Return an unused name, beside `path`, under which a restore saves the present file before it puts the
-    snapshot's copy there.
-    """
-    return _unused_path(Path(path), f".cw-{tag}", root).name
-
-
-def _unused_path(beside: Path, suffix: str, root: Root) -> Path:
-    """Return an unused path for a backup of the file `beside`: its name plus `suffix`, plus a number if that
-    exists already.
-    """
-    path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
-    number = 1
-    candidate = path
-    while exists(candidate, root):
-        number += 1
-        candidate = path.with_name(f"{path.name}.{number}")
-    return candidate
 
 
 @contextmanager
@@ -225,7 +223,9 @@ def _copy(file: PathHandle, start: int, end: int, target_fd: int) -> None:
             start += count
 
 
-def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str = "") -> None:
+def _create_as_it_was(
+    root: Root, path: Path, record: FileRecord, fill: _Fill, backup: Path | None = None
+) -> None:
     """Like :func:`create`, but accept an existing file that has the recorded contents, or is appended to."""
     try:
         create(root, path, record, fill, backup)
@@ -239,11 +239,17 @@ def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, b
 
 
 def create(
-    root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str = "", *, overwrite: bool = False
+    root: Root,
+    path: Path,
+    record: FileRecord,
+    fill: _Fill,
+    backup: Path | None = None,
+    *,
+    overwrite: bool = False,
 ) -> None:
     """Create a file with the owner, mode and mtime in `record`; `fill` writes its contents.
 
-    :param backup: the name to which an existing file is renamed; without one, FileExistsError is raised.
+    :param backup: the path to which an existing file is renamed; without one, FileExistsError is raised.
     :param overwrite: replace an existing file instead.
     """
     with open_path(path.parent, root, make=0o755) as folder:
@@ -258,9 +264,9 @@ def create(
                     os.utime(fd, ns=(record.mtime_ns, record.mtime_ns))
             finally:
                 os.close(fd)
-            if backup and not os.path.lexists(folder.path / backup):  # else another tree has saved it
-                with suppress(FileNotFoundError):
-                    final.rename(folder.path / backup)
+            if backup and not exists(backup, root):  # else another tree has saved it
+                with open_path(backup.parent, root) as backups, suppress(FileNotFoundError):
+                    final.rename(backups.path / backup.name)
             # Neither link(2) nor RENAME_NOREPLACE works on every shared file system.
             if not overwrite and os.path.lexists(final):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))

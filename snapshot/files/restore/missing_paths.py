@@ -20,6 +20,7 @@ from pathlib import Path
 
 from cw_snapshot._system.libc import rename_if_absent
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.change_notes import FileChangeNote
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
@@ -122,7 +123,8 @@ def create_missing(
                 parent_decision = decision_by_path.get(str(path.parent))
                 is_implied = parent_decision and parent_decision.creates and place.need is PathKind.ABOVE
                 if not is_implied:
-                    notes.append(f"made {place.path} again, which was gone{_lost_entries_text(place)}")
+                    lost = _lost_entries_text(place)
+                    notes.append(FileChangeNote(f"made {place.path} again, which was gone{lost}"))
 
 
 def clear_modes(folder: Path) -> None:

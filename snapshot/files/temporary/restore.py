@@ -21,6 +21,7 @@ from blake3 import blake3
 
 from cw_snapshot._text import first_names
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.change_notes import FileChangeNote
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, create
 from cw_snapshot.snapshot.files.restore.other_users import user_of
@@ -271,7 +272,8 @@ class RestoredTemporaryFiles:
 
         if records:
             self._access.call(create_all)
-            notes.append(f"created {first_names(sorted(record.path for record in records), _NAMED_FILES)}")
+            names = first_names(sorted(record.path for record in records), _NAMED_FILES)
+            notes.append(FileChangeNote(f"created {names}"))
         notes += map(str, self.findings)
 
     def _create(self, record: FileRecord, stream_fd: int, *, overwrite: bool) -> None:

@@ -259,6 +259,9 @@ class SlurmSite:
         path = self.home / f"slurm-{job}.out"
         return path.read_text(errors="replace") if path.exists() else ""
 
+    def output_without_file_notes(self, job) -> str:
+        return re.sub(r"(?m)^cw-snapshot: (created|made|cut|rewrote|set|put) /.*\n", "", self.output(job))
+
     def runs(self, job, name: str) -> list[list[int]]:
         """The numbers that each start of `count.py` has printed."""
         runs: dict[str, list[int]] = {}

@@ -227,9 +227,14 @@ class TreeRestore(_Builder):
         return no_changes()
 
     def later_files(self, *_: object) -> SimpleNamespace:
-        moves = SimpleNamespace(finish=lambda **_: None)
+        moves = SimpleNamespace(finish=lambda **_: [])
         return SimpleNamespace(
-            put_back=list, search=lambda *_, **__: None, entries=[], unfinished=[], moves=moves
+            inodes_aside=lambda **_: [],
+            put_back=list,
+            search=lambda *_, **__: None,
+            entries=[],
+            unfinished=[],
+            moves=moves,
         )
 
     def image_sinks(self, _: object) -> dict[str, object]:

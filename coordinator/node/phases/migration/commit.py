@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import cast
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.jobs.keeper_start import dismiss_keeper
 from cw_snapshot.coordinator.node.jobs.migrating_containers import MIGRATED_RECORD
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.phases.migration import gpu_resume
@@ -211,6 +212,8 @@ class PreparedState:
             if "resets" in self.record.routes and self.record.routes["resets"]:  # noqa: RUF019 (for mypy)
                 with dropping(CwError):  # the source must end in any case
                     self.tree.reset_peers(self.record.routes["resets"])
+            with dropping(CwError):
+                dismiss_keeper(self._store.find(self.record.job).record)
             self.tree.discard(spare_init=bool(self._standby_key))
         elif self._role is MigrationRole.DESTINATION:
             self.tree.commit_files()

@@ -228,6 +228,7 @@ class DestinationParticipant(MigrationParticipant):
             restored_from=source_record["restored_from"],
         )
         record = replace(record, started=source_record["started"], owner=source_record.get("owner", ""))
+        record = replace(record, set_aside=source_record.get("set_aside", []))
         self._saved_record = record
         if self._arrival:
             self._saved_record = self._arrival.record(record, self._former_addresses())

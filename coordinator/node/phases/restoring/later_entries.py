@@ -25,6 +25,8 @@ class LaterEntries:
         self._request = request
         self._files: PostSnapshotFiles | None = None
         self._notes: list[str] = []
+        self.inodes_aside: list[int] = []
+        """The checkpoints that this or an earlier restore has set aside, and this tree looks after."""
 
     def put_back_and_find(self, tree_restore: TreeRestore, our_paths: list[str]) -> PostSnapshotEntries:
         """Find what the job has made after the snapshot, outside `our_paths`. First put back what earlier
@@ -44,16 +46,22 @@ class LaterEntries:
             later.yield_to_checkpoint(our_paths, only_local=request.tree > 0)
         if not request.plan_only:
             tree_restore.notes += later.put_back()
-        later.search(lost_period["until"], our_paths, only_local=request.tree > 0)
+        later.search(
+            lost_period["until"], our_paths, request.record.get("set_aside", ()), only_local=request.tree > 0
+        )
         return {
             "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
             "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
             "unfinished": later.unfinished[:_MOST_REPORTED],
         }
 
-    def set_aside(self, other_jobs: dict[str, JobFolders]) -> None:
+    def set_aside(self, other_jobs: dict[str, JobFolders] | None) -> list[str]:
+        """Move the job's later checkpoints, unless `other_jobs` is None. Return the notes on that."""
         if self._files:
-            self._notes = self._files.set_aside(other_jobs)
+            if other_jobs is not None:
+                self._notes = self._files.set_aside(other_jobs)
+            self.inodes_aside = self._files.inodes_aside(only_local=self._request.tree > 0)
+        return self._notes
 
     def commit(self) -> list[str]:
         """Keep the moves, since the job runs. Return the notes on what was set aside."""
@@ -61,6 +69,6 @@ class LaterEntries:
             self._files.moves.finish(job_runs=True)
         return self._notes
 
-    def undo(self) -> None:
-        if self._files:
-            self._files.moves.finish(job_runs=False)
+    def undo(self) -> list[str]:
+        """Put back what this restore has set aside, and return a line about each."""
+        return self._files.moves.finish(job_runs=False) if self._files else []

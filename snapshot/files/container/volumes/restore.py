@@ -19,6 +19,7 @@ from posixpath import basename, dirname
 
 from blake3 import blake3
 
+from cw_snapshot.snapshot.files.change_notes import FileChangeNote
 from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost
 from cw_snapshot.snapshot.files.container.changes_contents import ChangedContents
 from cw_snapshot.snapshot.files.container.changes_format import (
@@ -31,7 +32,7 @@ from cw_snapshot.snapshot.files.container.changes_walk import VANISHED, opened_b
 from cw_snapshot.snapshot.files.container.volumes import marks
 from cw_snapshot.snapshot.files.container.volumes.take import folder_identity
 from cw_snapshot.snapshot.files.container.volumes.walk import OURS
-from cw_snapshot.snapshot.files.restore.file_changes import backup_name
+from cw_snapshot.snapshot.files.restore.backups import backup_name
 from cw_snapshot.snapshot.kernel import holders
 from cw_snapshot.snapshot.kernel.access import credentials
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
@@ -88,7 +89,7 @@ class RestoredVolumes:
         if entries:
             credentials.call_as(self._job, partial(self._write_all, entries, contents, tag))
         notes += [
-            f"rewrote {path}, its former content is beside it in {backup}"
+            FileChangeNote(f"rewrote {path}, its former content is beside it in {backup}")
             for path, backup in list(self._backups.items())[:_MOST_NOTES]
         ]
         self._keep_start_times()

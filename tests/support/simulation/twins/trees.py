@@ -95,7 +95,7 @@ class _LaterFiles:
         """No seed restores a newer snapshot after an older one, for which alone files would come back."""
         return []
 
-    def search(self, _until: float, _skipped: object, *, only_local: bool) -> None:
+    def search(self, _until: float, *_: object, only_local: bool) -> None:
         copy = self._copy
         self.entries = [
             PostSnapshotEntry(
@@ -110,10 +110,15 @@ class _LaterFiles:
             self._copy.rewind(self._taken_at)
         return [f"set {name} aside" for name in self._moved]
 
-    def finish(self, *, job_runs: bool) -> None:
+    def inodes_aside(self, *, only_local: bool) -> list[int]:
+        """No keeper runs here, so a checkpoint returns only for a start from the top."""
+        return []
+
+    def finish(self, *, job_runs: bool) -> list[str]:
         if not job_runs:
             self._copy.files |= {name: self._copy.set_aside.pop(name) for name in self._moved}
         self._moved = []
+        return []
 
 
 class _CheckpointMoves:

@@ -282,7 +282,7 @@ def test_files_on_a_tmpfs_are_carried() -> None:
 @pytest.mark.parametrize("reversible", [False, True])
 def test_rewriting_does_not_reach_into_a_stranger_s_mapping(reversible: bool) -> None:
     path = Path(f"/dev/shm/cw-test-{os.getpid()}")
-    saved = path.with_name(f"{path.name}.cw-t")
+    saved = path.with_name(f".{path.name}.cw-t")
     path.write_bytes(b"shared")
     try:
         found = file_evidence.capture_in_pause([record(path)], ROOT, set())
@@ -294,7 +294,7 @@ def test_rewriting_does_not_reach_into_a_stranger_s_mapping(reversible: bool) ->
             apply(decisions, write_stored=stored, redirect_to=None, tag="t", notes=[], reversible=reversible)
             assert seen[:] == b"other!"
         assert path.read_bytes() == b"shared"
-        copies = [one.read_bytes() for one in path.parent.glob(f"{path.name}.cw-*")]
+        copies = [one.read_bytes() for one in path.parent.glob(f".{path.name}.cw-*")]
         assert copies == [b"other!"] * reversible, "only a migration, which deletes it, keeps one in memory"
     finally:
         path.unlink(missing_ok=True)
@@ -310,9 +310,36 @@ def test_rewind_saves_the_tail(tmp_path: Path) -> None:
     notes: list[str] = []
     edits = apply(decisions, write_stored=nothing, redirect_to=None, tag="snap", notes=notes)
     assert path.read_text() == "before"
-    assert (tmp_path / "out.cw-tail-snap").read_text() == " and after"
+    (tail,) = tmp_path.glob(".cw-replaced/*")
+    assert tail.read_text() == " and after"
     assert edits == {1: ImageEdit(any_size=True)}
-    assert "out.cw-tail-snap" in notes[0]
+    assert str(tail) in notes[0]
+
+
+def test_backups_are_out_of_the_jobs_sight(tmp_path: Path) -> None:
+    paths = [tmp_path / folder / "results.csv" for folder in ("first", "second")]
+    for path in paths:
+        path.parent.mkdir()
+        path.write_text("before")
+        seen = evidence(path)
+        for later in ("before and after", "before and again"):
+            path.write_text(later)
+            decisions = decide_all([seen], FilePolicy.REWIND)
+            apply(decisions, write_stored=nothing, redirect_to=None, tag="t", notes=[], working=tmp_path)
+        assert list(path.parent.iterdir()) == [path]
+    assert sorted(tmp_path.rglob("results*")) == sorted(tmp_path.rglob("*.csv")) == paths
+    kept = sorted(backup.read_text() for backup in tmp_path.glob(".cw-replaced/*"))
+    assert kept == [" and after"] * 2 + [" and again"] * 2
+
+
+def test_a_backup_is_a_hidden_file_where_its_folder_cannot_be_made(tmp_path: Path) -> None:
+    path = tmp_path / "out"
+    path.write_text("before")
+    seen = evidence(path)
+    path.write_text("before and after")
+    (tmp_path / ".cw-replaced").symlink_to(".")
+    apply(decide_all([seen], FilePolicy.REWIND), write_stored=nothing, redirect_to=None, tag="t", notes=[])
+    assert (tmp_path / ".out.cw-tail-t").read_text() == " and after"
 
 
 def test_keep_goes_on_at_the_new_end(tmp_path: Path) -> None:
