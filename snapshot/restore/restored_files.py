@@ -152,7 +152,9 @@ class RestoredFiles:
         gap = self._setting.gap
         snapshot_at = self._metadata.get(STOPPED_KEY, 0) / 1000 or gap.snapshot_at
         terms = RollbackTerms(policy, snapshot_at, gap.ended_at, self._is_harmless)
-        self.closed.roll_back(terms, (used.path for used in (*self.records, *self.places)))
+        self.closed.roll_back(
+            terms, [file.path for file in self.records] + [place.path for place in self.places]
+        )
         decisions = self.complete_decisions(self._decide(records, policy, own_log))
         _refuse_changed_results(decisions)
         refuse_if_needed(decisions)

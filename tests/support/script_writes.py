@@ -25,6 +25,8 @@ class ScriptWrites:
     """Written again with the same bytes."""
     equal_large: Sequence[str] = ()
     """The same, with several MiB."""
+    prepared_again: Sequence[str] = ()
+    """The same, with more bytes than a take hashes."""
     held_open: Sequence[str] = ()
     """Appended to through a descriptor that stays open."""
     slurm_output: Sequence[str] = ()
@@ -53,7 +55,6 @@ def _pushes_to_hub(output: str, log: str) -> ScriptWrites:
         equal=_below(output, "config.json", "model.safetensors.index.json", "tokenizer_config.json"),
         equal_large=_below(output, "tokenizer.json"),
         slurm_output=[f"{log}.out", f"{log}.err"],
-        objection="tokenizer.json",
     )
 
 
@@ -113,7 +114,7 @@ SCRIPTS = {
         created=_trainer(
             "outputs/lora-out", "adapter_model.safetensors", "optimizer.pt", "tokens_state.json"
         ),
-        equal_large=["last_run_prepared/a1b2/data-00000-of-00001.arrow"],
+        prepared_again=["last_run_prepared/a1b2/data-00000-of-00001.arrow"],
         held_open=["outputs/lora-out/debug.log"],
         slurm_output=_SLURM,
         objection=".arrow",

@@ -24,9 +24,10 @@ MOST_EXAMINED_OF_FOLDER = 50_000
 """In a folder with more names, data sets are looked for."""
 DATA_SET_FILES = 10_000
 """More files with one suffix are a data set there, of which only the names are compared."""
-WHOLE_DIGEST_BYTES = 1 << 20
+WHOLE_DIGEST_BYTES = 16 << 20
 """Of a larger file, a digest covers only three samples."""
 _SAMPLE_BYTES = 4096
+_LARGEST_HOSTFILE = 256 << 10
 _COMPARED_TYPES = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 _WORD = re.compile(rb"[\w-]+")
 
@@ -136,7 +137,7 @@ def without_nodes(content: bytes, nodes: Sequence[str]) -> bytes:
 
     :param nodes: the scheduler's list of them, such as `n[1-2]`, and then each name.
     """
-    if not nodes:
+    if not nodes or len(content) > _LARGEST_HOSTFILE:
         return content
     names = set(map(os.fsencode, nodes))
     if "[" in nodes[0]:

@@ -35,7 +35,10 @@ if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import FootprintJson, ListedFolderJson
 
 MOST_DIGESTS = 512
-MOST_DIGESTED_BYTES = 32 << 20
+MOST_DIGESTED_BYTES = 64 << 20
+_SMALL_BYTES = 1 << 20
+_RECENT_NS = 86400 * SECOND
+"""A larger file is hashed only if it is at most this much older than the job, and so may be its script's."""
 _DIGEST_SECONDS = 3
 _MOST_SEARCHED_NAMES = 256
 _SEARCH_BYTES = 2 << 30
@@ -204,9 +207,13 @@ class TakenFootprint:
         digests = {}
         bytes_left = MOST_DIGESTED_BYTES
         deadline = time.monotonic() + _DIGEST_SECONDS
-        for listed, path in heapq.nlargest(MOST_DIGESTS, files, key=lambda file: file[0].st_ctime_ns):
+        newest = heapq.nlargest(MOST_DIGESTS, files, key=lambda file: file[0].st_ctime_ns)
+        for listed, path in sorted(newest, key=lambda file: file[0].st_size > _SMALL_BYTES):
             if bytes_left <= 0 or time.monotonic() > deadline:
                 break
+            if listed.st_size > _SMALL_BYTES and listed.st_ctime_ns < self._began_ns - _RECENT_NS:
+                continue
+            # Samples count only for a data set that a script stages on the node.
             if listed.st_size > listing.WHOLE_DIGEST_BYTES and listed.st_dev not in self._local_devices:
                 continue
             content = listing.content_of(path, self._root)
@@ -264,9 +271,9 @@ class TakenFootprint:
         search = NameSearch(names[:_MOST_SEARCHED_NAMES], _SEARCH_BYTES)
         is_complete = search.search_memory(pids)
         absent = set(names[:_MOST_SEARCHED_NAMES]) - search.known if is_complete else set()
-        found = {path for path, below in names_by_path.items() if search.known.issuperset(below)}
+        in_memory = {path for path, below in names_by_path.items() if search.known.issuperset(below)}
         undecided = {path for path, below in names_by_path.items() if absent.isdisjoint(below)}
-        return sorted(evident | found), sorted(undecided - found)
+        return sorted(evident | in_memory), sorted(undecided - in_memory)
 
 
 def _names_below(tops: Collection[str], path: str) -> list[str]:

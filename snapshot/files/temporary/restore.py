@@ -111,7 +111,7 @@ class RestoredTemporaryFiles:
         self._access = access
         self._root = access.root
         self._own = metadata.get(TEMPORARY_KEY, {}).get("own", [])
-        self._uids = {process.get("uid") for process in metadata["processes"]}
+        self._uids = {process.get("uid") for process in metadata["processes"]} if self._own else set()
         self._rollback: TemporaryRollback | None = None
         self._known_paths: set[str] = set()
         self.decisions: list[FileDecision] = []

@@ -31,6 +31,9 @@ from cw_snapshot.coordinator.records.operations import expiry
 from cw_snapshot.coordinator.records.store.interface import MAX_DOCUMENT_BYTES
 from cw_snapshot.coordinator.slurm.node import service as slurm_service
 from cw_snapshot.coordinator.standby import request, service
+from cw_snapshot.snapshot.files.changes import walk as job_folders
+from cw_snapshot.snapshot.files.changes.listing import DATA_SET_FILES
+from cw_snapshot.snapshot.files.changes.take import MOST_DIGESTED_BYTES, MOST_DIGESTS
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.container.volumes import walk
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
@@ -168,6 +171,16 @@ def test_the_page_has_the_values_of_the_code() -> None:
             entries.MOST_NAMES,
             entries.MOST_NAMES_OF_FOLDER,
         ],
+        "names that a take lists in the folders that have changed since the job's start": [
+            job_folders.MOST_NAMES
+        ],
+        "names that it lists in the job's other folders": [
+            job_folders.MOST_UNTOUCHED_NAMES,
+            job_folders.MOST_UNTOUCHED_NAMES_OF_FOLDER,
+        ],
+        "files with one suffix that are compared by more than their names": [DATA_SET_FILES],
+        "closed files that a take hashes": [MOST_DIGESTS, MOST_DIGESTED_BYTES],
+        "new names that a restore examines": [job_folders.MOST_NAMES],
         "checkpoints that a restore sets aside": [moves.MOST_MOVES],
         "copies of libraries": [defaults.library_copies],
         "names on a wrapped pod's volume that stays behind": [walk.MOST_NAMES],

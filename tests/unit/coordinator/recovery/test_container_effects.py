@@ -58,12 +58,12 @@ def effects(command):
     return effects
 
 
-@pytest.mark.parametrize("files", FilePolicy)
+@pytest.mark.parametrize("files", [None, *FilePolicy])
 def test_the_standbys_get_what_the_user_has_declared(command, files):
     vars(command.request).update(broken=["n1"], spares=["n3"], files=files)
     ContainerEffects(command)
     declared = containers.ContainerRollback.call_args.args[-1]
-    assert declared.pop("files", None) == (None if files is FilePolicy.REWIND else files.for_open_files.value)
+    assert declared.pop("files", None) == (files and files.for_open_files.value)
     assert declared.pop("sets_aside", False) is (files is FilePolicy.SET_ASIDE)
     assert declared == {"dead": ["n2", "removed"], "broken": ["n1"], "spares": ["n3"]}
     command.rollback.survey.assert_called_once_with(without=["n2", "removed"])

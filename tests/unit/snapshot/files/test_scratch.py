@@ -116,7 +116,9 @@ def test_deleted_scratch_comes_back_and_the_rest_stays(job):
     restored.plan(decisions)
     missing_paths.create_missing(from_metadata(metadata), decisions, [])
     restored.write(
-        lambda record, fd: [os.pwrite(fd, part, at) for at, part in job.streams[record.carried].parts], []
+        lambda record, fd: [os.pwrite(fd, part, at) for at, part in job.streams[record.carried].parts],
+        [],
+        "tag",
     )
     assert (job.home / "work/deep/closed").read_text() == "work/deep/closed"
     assert (job.home / "progress.json").read_text() == "progress.json"

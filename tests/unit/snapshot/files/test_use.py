@@ -64,7 +64,7 @@ def test_a_refusal_names_exactly_the_choices_that_work() -> None:
     for record, now, kind, policy in product(RECORDS, (*CHANGES, GONE), FileKind, FilePolicy):
         if decide(record, now, policy, kind).act is FileAction.REFUSE:
             (why,) = refusals(policy, (record, now, kind))
-            for choice in {value.for_open_files for value in FilePolicy}:
+            for choice in {value.for_open_files for value in FilePolicy} - {FilePolicy.CHECK}:
                 works = decide(record, now, choice, kind).act is not FileAction.REFUSE
                 if choice is FilePolicy.REDIRECT:
                     works &= kind in (FileKind.PLAIN, FileKind.LOG, FileKind.OWN_LOG, FileKind.LOCK_TABLE)

@@ -56,4 +56,4 @@ def test_a_missing_chunk_fails_the_plan(
     reader.check.side_effect = IntegrityError(name="the tree", what="a chunk is missing")
     with pytest.raises(IntegrityError):
         plan(2)
-    assert {name for name, *_ in tree.method_calls} == {"later_files", "plan"}
+    assert {name for name, *_ in tree.method_calls} == {"later_files", "plan", "file_changes"}

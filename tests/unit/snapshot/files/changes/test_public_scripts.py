@@ -42,6 +42,7 @@ def train(root: Path, script: ScriptWrites, step: int) -> None:
     write(root, script.rewritten, b"%d" % step)
     write(root, script.equal, b"settings")
     write(root, script.equal_large, LARGE)
+    write(root, script.prepared_again, LARGE * 9)
 
 
 def changed_closed_files(root: Path, script: ScriptWrites) -> list[str]:
