@@ -13,6 +13,10 @@ NOT_RESTORABLE = "not-restorable"
 """The code of findings that say a snapshot could not be restored. `take --stop` then leaves the job alive."""
 LEFT_BEHIND = "volatile-files"
 """The code of findings about temporary files that don't come with the job."""
+LOSS = "loss"
+"""The variant of the findings about state that a snapshot lacks, and that a restored job would not miss in
+time. Such a snapshot counts as not restorable.
+"""
 HALF_WRITTEN = "half-written"
 """The code of findings that say the job was taken in the middle of a save."""
 _MAX_EVIDENCE = 3

@@ -57,7 +57,7 @@ def remap_library() -> Path:
 
 def orphans_library() -> Path:
     """Return the library that makes a restoring criu reparent to init those processes of a job whose parent
-    had exited.
+    had exited. It also resets the unix connections that the take has cut.
     """
     return native_dir() / "cw_orphans.so"
 

@@ -132,7 +132,15 @@ class RequiredPathJson(TypedDict):
     entries: NotRequired[_Id]
 
 
+class UnstoredJson(TypedDict):
+    """A temporary file or folder of the job that is not stored whole."""
+
+    path: _Path
+    ino: _Int64
+
+
 class TemporaryFilesJson(TypedDict):
+    unstored: NotRequired[list[UnstoredJson]]
     tmpdirs: list[_Path]
     files: list[Annotated[FileJson, lambda file: 0 <= file["pos"] < 1 << 63]]
     began_ms: Count
@@ -444,6 +452,8 @@ class MetadataParts(TypedDict, total=False):
     stopped_ms: Count
     """A time within the pause, in milliseconds since 1970."""
     tuning: TuningJson
+    losses: list[_Text]
+    """What the snapshot lacks wherever it is restored, for people."""
     boot: Unchecked[str]
     """Only in a migration: the boot id of the source's kernel."""
 

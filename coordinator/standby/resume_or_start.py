@@ -254,7 +254,7 @@ def _resume_wrapped_pods(
         has_lost_steps = is_rollback and not interruption.last_end.is_saved
         bring_back = partial(incarnation.restore, is_rollback=has_lost_steps)
         outcome = _resume(caller, silent, bring_back, interruption)
-        is_final = (OutcomeCause.OWN_CHECKPOINT, OutcomeCause.FILES_CHANGED)
+        is_final = (OutcomeCause.OWN_CHECKPOINT, OutcomeCause.FILES_CHANGED, OutcomeCause.INCOMPLETE)
         if outcome.objection and outcome.objection.cause in is_final:
             start_anew(caller, outcome.objection)
         if not outcome.snapshot:

@@ -18,7 +18,8 @@ target_link_libraries(cw_adopt PRIVATE ${CMAKE_DL_LIBS})
 install(TARGETS cw_adopt LIBRARY DESTINATION cw_snapshot/native)
 
 # Preloaded into every restoring criu.
-add_library(cw_orphans MODULE restore/orphans_restore.c restore/stop_first.c base/orphans.c base/tasks.c base/env.c)
+add_library(cw_orphans MODULE restore/orphans_restore.c restore/stop_first.c restore/cut_streams.c
+  base/orphans.c base/tasks.c base/env.c)
 set_target_properties(cw_orphans PROPERTIES PREFIX "")
 target_link_libraries(cw_orphans PRIVATE ${CMAKE_DL_LIBS})
 add_library(cw_as_user MODULE restore/as_user.c)

@@ -46,6 +46,7 @@ MAP_ANONYMOUS = 0x20
 MAP_HUGETLB = 0x40000
 MAP_GROWSDOWN = 0x100
 FD_REG = 1
+FD_PIPE = 2
 FD_MEMFD = 18
 """criu's type numbers for a descriptor of a regular file and of a memfd (criu/images/fdinfo.proto,
 fd_types).

@@ -32,6 +32,7 @@ from cw_snapshot.snapshot.migration.paused_tree import PausedTree, dismiss_take_
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.take.errors import ShadowMakerFailedError
+from cw_snapshot.snapshot.take.taken_streams import ports_of
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.tree_metadata import (
     MetadataParts,
@@ -154,6 +155,7 @@ class FinalDump(_MigrationDump):
 
     def continue_from(self, first: PreCopyDump) -> None:
         self._files.continue_from(first._files)
+        self._streams = first._streams
 
     def open_ahead(self) -> None:
         super().open_ahead()
@@ -218,7 +220,9 @@ class FinalDump(_MigrationDump):
             carried = carried | self._capture_temporary(in_pause=True)
             files_metadata = {}
         self.notes += [*self._files.temporary.findings, *repairs.after_pause(self._images)]
+        self.notes += self._streams.after_dump(self._images, self.tree)
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
+        self._mark_downloads(sockets)
         assert self._namespaces is not None
         metadata = self._namespaces.with_container(self._describe(self._files.records), self._images)
         metadata = {
@@ -228,6 +232,14 @@ class FinalDump(_MigrationDump):
             **self._files.own_files_metadata(),
         }
         return ImageBundle(metadata, read_images(self._images), carried), sockets
+
+    def _mark_downloads(self, sockets: Sequence[LiveSocketJson]) -> None:
+        """Keep a stalled download into a pipe from being reset as an idle connection."""
+        piped = self._streams.piped_downloads(self._images, self._processes)
+        busy = {ports for process in piped for ports in process.connections}
+        for sock in sockets:
+            if sock["remote"] and ports_of((sock["local"], sock["remote"])) in busy:
+                sock["idle"] = False
 
     def detach_paused(self) -> PausedTree:
         """Let criu finish the dump and detach. The tree stays stopped, and the packets of its connections are

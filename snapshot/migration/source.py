@@ -25,7 +25,8 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.files.libraries.budget import BUDGET
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.files.special import event_losses
+from cw_snapshot.snapshot.findings import LEFT_BEHIND, LOSS, Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
@@ -91,6 +92,17 @@ class SendingTooSlowError(CwError):
 
     code = "sending-too-slow"
     exit_code = ExitCode.ABORTED
+
+
+def _refusing_loss(finding: Finding) -> Finding:
+    """Turn a take's warning about lost state into a refusal, since a migration ends the original."""
+    if finding.variant != LOSS:
+        return finding
+    if finding.code == LEFT_BEHIND:
+        what = "the job has more temporary files than a live migration brings along"
+        fix = "add --or-restart, since a snapshot has room for more; or --force, if the job can do without"
+        finding = replace(finding, what=what, fix=fix)
+    return replace(finding, severity=Severity.REFUSAL)
 
 
 class MigrationSource:
@@ -196,6 +208,8 @@ class MigrationSource:
             self._tmpdirs = temporary.tmpdirs
             self._preflight_warnings = temporary.findings
             findings += self._preflight_warnings
+        findings += event_losses.predicted(dump.tree.living)
+        findings = list(map(_refusing_loss, findings))
         if self._pre_copies:
             findings += ShadowBudget(self._first.tree, job, 0).migration_findings()
         return [

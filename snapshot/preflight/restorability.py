@@ -34,7 +34,7 @@ from cw_snapshot.snapshot.files.records import (
 from cw_snapshot.snapshot.files.restore import missing_paths
 from cw_snapshot.snapshot.files.restore.comparison import inspect_file, outputs_of
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
-from cw_snapshot.snapshot.files.special import ghosts
+from cw_snapshot.snapshot.files.special import event_losses, ghosts
 from cw_snapshot.snapshot.files.take import own_inputs
 from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
@@ -322,5 +322,6 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
         findings(files, places, root, job, live.locked, goes_on=goes_on, mapped=live.mapped)
         + temporary.findings
     )
+    warnings += event_losses.predicted(tree.living)
     # A running job keeps changing its files, so a mismatch now says nothing about its snapshot.
     return [finding for finding in warnings if finding.code != NOT_RESTORABLE]

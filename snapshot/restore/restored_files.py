@@ -47,6 +47,7 @@ from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.network.unix import datagram_peers
+from cw_snapshot.snapshot.restore.losses import refusing_losses
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import TreeMetadata
@@ -202,7 +203,8 @@ class RestoredFiles:
         self.place_decisions = folders
         self.closed.plan(folders)
         refusals = [decision for decision in files + folders if decision.act is FileAction.REFUSE]
-        return sorted({f"{decision.record.path}: {decision.why}" for decision in refusals})
+        lines = sorted({f"{decision.record.path}: {decision.why}" for decision in refusals})
+        return refusing_losses(self._metadata, self._access, policy) + lines
 
     def plan_container(self, policy: FilePolicy) -> list[FileRecord]:
         """Plan to restore what the job's container had written, and our libraries in it. Return the records

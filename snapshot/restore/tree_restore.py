@@ -80,6 +80,7 @@ from cw_snapshot.snapshot.process.launch import (
     wait_for_exit,
 )
 from cw_snapshot.snapshot.restore.errors import raise_if_refused
+from cw_snapshot.snapshot.restore.losses import check_losses
 from cw_snapshot.snapshot.restore.restored_files import RestoredFiles
 from cw_snapshot.snapshot.restore.target import restore_target
 
@@ -244,6 +245,7 @@ class TreeRestore:
         """
         findings = self._target.findings()
         raise_if_refused(findings)
+        self.notes += check_losses(self._metadata, self._access, policy)
         findings += platform_info.check_compatibility(self._metadata["platform"], self._criu, ignored_flags)
         # Only `restore --plan` prints findings. A real restore must show this one too, so it becomes a note.
         self.notes += [

@@ -24,7 +24,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -41,7 +41,7 @@ from cw_snapshot.snapshot.files.libraries.budget import BUDGET
 from cw_snapshot.snapshot.files.libraries.take import LibrarySource
 from cw_snapshot.snapshot.files.special import lost_state
 from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest, FileStore
-from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.findings import LEFT_BEHIND, LOSS, Finding, merge_similar
 from cw_snapshot.snapshot.images.edits import repairs
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import process_info, procfs
@@ -70,12 +70,14 @@ from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.process.attributes.capture import TuningCapture
 from cw_snapshot.snapshot.process.guard import Guard, claim_tree, repair_job, stop_for_dump
+from cw_snapshot.snapshot.take import downloads
 from cw_snapshot.snapshot.take.dump_session import DumpSession
 from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFailedError, TreeChangedError
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
 from cw_snapshot.snapshot.take.huge_pages import HugePageRanges
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
 from cw_snapshot.snapshot.take.taken_memory import TakenMemory
+from cw_snapshot.snapshot.take.taken_streams import TakenStreams, ports_of
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import (
@@ -160,6 +162,9 @@ class TreeTake:
             scope=scope,
         )
         self._tuning = TuningCapture()
+        self._streams = TakenStreams()
+        self.within_job: Collection[tuple[str, str]] = ()
+        """The ends of the connections to the job's other trees. Set it before :meth:`metadata`."""
 
         # What `open` sets up for the pause.
         self._work: WorkFolder | None = None
@@ -227,6 +232,7 @@ class TreeTake:
         facts = process_info.gather(self.tree)
         findings = preflight.check_job(self.tree, facts, self._criu, job, container=self.container)
         self._preflight_codes = {finding.code for finding in findings}
+        self._streams.preflight(self.tree, findings, in_container=self.container is not None)
         with suppress(procfs.ProcessGoneError, OSError):  # the findings say why
             self.large_file_bytes = self._files.estimate_copy_bytes(
                 facts, describe.root_process_info(self.tree.root)
@@ -496,7 +502,7 @@ class TreeTake:
         memory_streams: list[TakeStream] = []
         if not memory_is_handed_out:
             memory_streams = pages.streams(self._memory.tasks, self._images, self._shrinking)
-        self.notes += repairs.after_pause(self._images)
+        self.notes += repairs.after_pause(self._images) + self._streams.after_dump(self._images, self.tree)
         self._use_real_addresses()
         return memory_streams + _file_streams(self._images, {**carried, **libraries})
 
@@ -542,6 +548,9 @@ class TreeTake:
         self.notes += self._files.complete(self._root_facts) + restorability.check_machine(self._criu)
         self.notes += orphan_findings.after_dump(self.tree, self._images)
         self.notes += image_findings.findings(self._images, self._preflight_codes)
+        within_job = set(map(ports_of, self.within_job))
+        piped = self._streams.piped_downloads(self._images, self._processes, within_job)
+        self.notes += map(downloads.finding_about, piped)
         freely_bound = describe.freely_bound_addresses(self._images)
         if freely_bound:
             with self._namespaces.network():
@@ -559,6 +568,10 @@ class TreeTake:
         self.notes += kernel_file_findings.after_dump(metadata, self._root_dir, self.tree.root.pid)
         if self.container:  # whether we run in one ourselves means nothing to this job
             metadata["platform"].pop("container", None)
+        # Temporary files have records of their own, since they may still be there.
+        losses = [note for note in self.notes if note.variant == LOSS and note.code != LEFT_BEHIND]
+        if losses:
+            metadata["losses"] = [f"{loss.what} [{loss.evidence}]" for loss in merge_similar(losses)]
         metadata[needs.KEY] = needs.from_images(self._images).to_json()
         return self._namespaces.with_container(
             {

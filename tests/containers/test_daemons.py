@@ -51,7 +51,8 @@ cache[:1]"""
     (folder / "lib/sss/mc/passwd").unlink()
     with collector(folder / "log") as log:
         engine.ok(*into(start(runtime, WAITS, *volumes)))
-        assert ask(folder, "line.recv(1), log.send(b'line'), cache[:1]") == (b"", 4, b"\0")
+        assert ask(folder, "line.recv(1)") == "ConnectionResetError"
+        assert ask(folder, "log.send(b'line'), cache[:1]") == (4, b"\0")
         assert log.recv(9) == b"line"
 
 

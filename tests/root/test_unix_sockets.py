@@ -76,13 +76,14 @@ c.send(b"never accepted"); door = listen(os.path.abspath("door"))"""
 
         engine.stop("job")
         engine.restore("latest:job")
-        assert ask(lasting, "[one.recv(9) for one in (a, a, b, c, d)]") == [b"unread", b"", b"", b"", b""]
+        assert ask(lasting, "a.recv(9)") == b"unread"
+        assert {ask(lasting, f"{name}.recv(9)") for name in "abcd"} == {"ConnectionResetError"}
         assert ask(lasting, "a.send(b'x')") == "BrokenPipeError"
         assert ask(lasting, "a = connect('streams')\na.send(b'again')") == 5
         assert ours.enter_context(streams.accept()[0]).recv(9) == b"again"
         stop_and_keep(engine)
         engine.restore("latest:job")
-        assert ask(lasting, "a.recv(9), b.recv(9)") == (b"", b"")
+        assert {ask(lasting, f"{name}.recv(9)") for name in "ab"} == {"ConnectionResetError"}
 
 
 @pytest.mark.slow
@@ -192,7 +193,8 @@ def test_a_move(lasting: Path, criu_variant: Variant) -> None:
         move.skeleton()
         old, new = move.park()
         move.settle(new, old)
-        assert ask(lasting, "a.recv(1), b.send(b'line'), c.send(b'x'), d.recv(1)") == (b"", 4, 1, b"x")
+        assert ask(lasting, "a.recv(1)") == "ConnectionResetError"
+        assert ask(lasting, "b.send(b'line'), c.send(b'x'), d.recv(1)") == (4, 1, b"x")
         assert log.recv(9) == b"line"
 
 

@@ -108,3 +108,17 @@ def test_a_node_that_cannot_open_the_repository_protects_no_job(site):
     finally:
         restart_agent(before)
     wait_for_reasons(site, {job: ""})
+
+
+@pytest.mark.slow
+def test_a_regular_snapshot_that_lacks_temporary_files_is_not_resumed(site):
+    site.write_policy(start_after="1s")
+    step = "export TMPDIR=$(mktemp -d); touch $TMPDIR/{1..5000}; python3 count.py train"
+    job = site.submit(f"srun bash -c '{step}'", "-N1")
+    site.wait_counting(job, "train0")
+    wait_for_reasons(site, {job: "not-restorable"})
+    assert "lacks temporary files" in str(site.status()["fleet"]["jobs"])
+    site.lose(site.slurm.facts(job)["NodeList"])
+    site.restart(job)
+    site.wait("it starts from the top", lambda: len(site.runs(job, "train0")) == 2)
+    assert "is incomplete" in site.output(job) and "To go back" not in site.output(job)

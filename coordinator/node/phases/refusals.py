@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 
 _NEVER_FORCED = {
@@ -36,6 +37,19 @@ class MigrationRefusedError(CwError):
 
     def __init__(self, findings: list[Finding]) -> None:
         super().__init__(evidence=[str(finding) for finding in merge_similar(findings)])
+
+
+class StateWouldBeLostError(CwError):
+    """The migration was aborted, because the job would have lost a part of its state. It keeps running where
+    it is.
+
+    Fix: see each finding. If the job can do without what they name, add --force.
+    """
+
+    code = "state-would-be-lost"
+    exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 class ContainerMigrationError(CwError):

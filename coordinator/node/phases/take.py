@@ -450,6 +450,7 @@ class TakeParticipant(Participant):
         self._context.stage("pages")
         started_at = runtime.monotonic()
         reported_note_count = len(tree_take.notes)
+        tree_take.within_job = self._connections.within_job()
         manifest = self._store_rest(storage)
         tree_take.notes += storage.findings()
         report.findings += tree_take.notes

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, merge_similar
+from cw_snapshot.snapshot.findings import LOSS, NOT_RESTORABLE, Finding, merge_similar
 from cw_snapshot.snapshot.preflight.prediction.predict import Prediction
 
 
@@ -63,10 +63,11 @@ class NotEndedError(CwError):
 
 
 def restore_obstacles(findings: Iterable[Finding]) -> list[str]:
-    """Return the text of each finding that says the new snapshot could not be restored. If there is any,
-    `take --stop` leaves the job running.
+    """Return the text of each finding that says the new snapshot could not be restored, or lacks a part of
+    the job's state. If there is any, `take --stop` leaves the job running.
     """
-    return [str(finding) for finding in merge_similar(findings) if finding.code == NOT_RESTORABLE]
+    obstacles = (finding for finding in findings if finding.code == NOT_RESTORABLE or finding.variant == LOSS)
+    return list(map(str, merge_similar(obstacles)))
 
 
 class PauseTooLongError(CwError):

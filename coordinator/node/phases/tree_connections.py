@@ -51,15 +51,18 @@ class TreeConnections:
             if not digests.is_matched(end, self.unbalanced)
         ]
 
-    def outline(self, metadata: TreeMetadata) -> TreeOutline:
-        """Return the outline of the tree that was stored with this metadata."""
+    def within_job(self) -> set[digests.ConnectionEnd]:
+        """Return the dumped connections whose other end is known to be in the job."""
         own_ends = set(self._dumped)
-        within_job = {
+        return {
             (local, remote)
             for local, remote in own_ends
             if (remote, local) in own_ends or digests.is_matched((local, remote), self.unbalanced)
         }
-        return outline_of(metadata, within_job)
+
+    def outline(self, metadata: TreeMetadata) -> TreeOutline:
+        """Return the outline of the tree that was stored with this metadata."""
+        return outline_of(metadata, self.within_job())
 
 
 def _with_real_peers(

@@ -26,7 +26,11 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigrati
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
-from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError, remaining_refusals
+from cw_snapshot.coordinator.node.phases.refusals import (
+    MigrationRefusedError,
+    StateWouldBeLostError,
+    remaining_refusals,
+)
 from cw_snapshot.coordinator.operations import connections, gpu_targets, terminals
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import ProgressSink
@@ -452,6 +456,9 @@ class _Migration:
         """Check the dumped connections, and give each tree its routes."""
         dumps = self._of_sources(migration_messages.SKELETON).values()
         terminals.repeat_if_unread(dumps, self._attempt, gpu=self._request.gpu, ends_job=True)
+        losses = [loss for dump in dumps for loss in dump["losses"]]
+        if losses and not self._request.force:
+            raise StateWouldBeLostError(evidence=losses)
         ends = connections.reported_ends(dumps)
         sockets = self._sockets
         # The plan has seen only the connections of its own moment.

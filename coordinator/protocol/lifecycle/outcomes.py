@@ -46,6 +46,8 @@ class OutcomeCause(StrEnum):
     """It has another command, size or image than its snapshot."""
     FILES_CHANGED = "files-changed"
     """Its files have changed since its snapshot, and can't be put back (P17)."""
+    INCOMPLETE = "incomplete"
+    """Its snapshot lacks a part of its state, such as temporary files or the rest of a download."""
     OWN_CHECKPOINT = "own-checkpoint"
     OWN_RESTART = "own-restart"
     """Its handler has submitted a successor."""

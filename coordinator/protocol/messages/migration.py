@@ -67,6 +67,8 @@ class StayingPlanResult(TypedDict):
 
 
 class SourceDumpResult(DumpResult):
+    losses: list[str]
+    """What the dump lacks of the job's state, apart from the temporary files that preflight has named."""
     sockets: list[LiveSocketJson]
     """The migrating tree's sockets when criu dumped it. Their remote addresses are those at which the peers
     really are, even if the job still knows them by addresses from before a migration or restore.

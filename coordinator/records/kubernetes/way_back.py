@@ -17,6 +17,8 @@ ANNOTATION = "cw-snapshot/resume"
 
 def advice(record: PodRunRecord) -> str:
     """Return how to undo the start of the record's generation."""
+    if record.generation.anew_cause == OutcomeCause.INCOMPLETE:
+        return "That snapshot would be refused again"
     run = record.run
     owner = "/".join(run.owner_path.split("/")[-2:])
     request = f"{ANNOTATION}={record.generation.way_back}"

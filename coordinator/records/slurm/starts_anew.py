@@ -29,7 +29,8 @@ def count_starts_anew(store: ClusterStore, record: SlurmJobRecord) -> None:
 
 def way_back(record: SlurmJobRecord) -> str:
     """Return the end of the line for the job's owner; empty if there is no snapshot to go back to."""
-    if all(step.anew_cause == OutcomeCause.NO_SNAPSHOT for step in record.given_up):
+    useless = (OutcomeCause.NO_SNAPSHOT, OutcomeCause.INCOMPLETE)
+    if all(step.anew_cause in useless for step in record.given_up):
         return ""
     name = record.labels.get(JOB_LABEL, record.number)
     update = f"scontrol update JobId={name} Comment={_REQUEST}{record.attempt}"

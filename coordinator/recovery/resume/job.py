@@ -25,9 +25,11 @@ from cw_snapshot.coordinator.recovery.accounting import record_resume
 from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
 from cw_snapshot.coordinator.recovery.resume.sources import SnapshotSource
 from cw_snapshot.errors import CwError
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.files.changes.rule import FilesChangedError
 from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.restore.errors import SnapshotIncompleteError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
@@ -97,7 +99,13 @@ def resume_job(
             _count_lost_save(order, settings, commit)
             yields = interruption.yields_to_checkpoint(commit, is_fallback=ref != tried[0])
             request = replace(request, yields_to_checkpoint=yields)
-        reports.append(restore(request, repository))
+        try:
+            reports.append(restore(request, repository))
+        except CwError as error:
+            # The job's status has said that it would start from the top, so no older snapshot is tried.
+            if error.code == SnapshotIncompleteError.code and interruption:
+                error.blames = Blame.JOB
+            raise
         if not order.is_recovery:
             record_resume(settings, repository, reports[0], runtime.monotonic() - began)
 
@@ -108,6 +116,9 @@ def resume_job(
         if error.code == FilesChangedError.code and interruption:
             why = f"its files are not as at its snapshot {tried[-1].snapshot}: {_changed_files(error)}"
             return ResumeResult(order.job, why=why, objection=StartAnew(OutcomeCause.FILES_CHANGED, why))
+        if error.code == SnapshotIncompleteError.code and interruption:
+            why = f"its snapshot {tried[-1].snapshot} is incomplete: {error.evidence[0]}"
+            return ResumeResult(order.job, why=why, objection=StartAnew(OutcomeCause.INCOMPLETE, why))
         if error.code != OwnCheckpointIsNewerError.code:
             raise
         why = f"its own checkpoint {error.evidence[0]} is newer than its snapshot {tried[-1].snapshot}"

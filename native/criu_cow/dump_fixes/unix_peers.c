@@ -9,6 +9,7 @@
 #define _GNU_SOURCE
 #include "unix_peers.h"
 
+#include "../base/cut_streams.h"
 #include "../base/env.h"
 #include "../base/interpose.h"
 
@@ -20,6 +21,7 @@
 #include <linux/unix_diag.h>
 #include <stddef.h>
 #include <stdint.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -81,8 +83,19 @@ static void hide_other_end(struct nlmsghdr *head)
 	}
 }
 
+/* criu peeks until the queue ends (criu/sk-queue.c). The last call would take a pending error from the job. */
+static int has_peeked_all(int fd)
+{
+	int unread;
+
+	return cw_is_cut_stream(fd) && !syscall(SYS_ioctl, fd, FIONREAD, &unread) && has_option(fd, SO_PEEK_OFF, unread);
+}
+
 EXPORTED ssize_t recvmsg(int fd, struct msghdr *message, int flags)
 {
+	if (flags & MSG_PEEK && has_peeked_all(fd))
+		return 0;
+
 	ssize_t size = syscall(SYS_recvmsg, fd, message, flags);
 	int saved = errno, noted = 0;
 

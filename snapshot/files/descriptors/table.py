@@ -96,7 +96,7 @@ PIPE = _row("pipe", "both ends in the job, or it is the job's stdio", "files/des
 FIFO = _row("FIFO", "a FIFO at its path; unread bytes only once", _PATHS, "files/descriptors/pipes.py", _NODE)
 DEVICE = _row("/dev/null, zero, full, random, urandom, kmsg", "the device, with its mode", _NODE)
 TERMINAL = _row("pseudo-terminal", "its master in the job; a free number", "files/special/terminals.py")
-EVENTFD = _row("eventfd", "nothing; some state is lost", "files/special/lost_state.py")
+EVENTFD = _row("eventfd", "nothing; some state is lost", "files/special/event_losses.py")
 EPOLL = _row("epoll")
 SIGNALFD = _row("signalfd")
 TIMERFD = _row("timerfd", "a repaired image", "files/special/timers.py")
@@ -116,7 +116,7 @@ RAW = _row("raw, ping or packet socket", "its interface", _NODE)
 NETLINK = _row("netlink socket")
 UNIX = _row(
     "unix socket",
-    "its path or abstract name; without its peer it is closed",
+    "its path or abstract name; without its peer it is reset",
     _PATHS,
     _NODE,
     "network/unix/findings.py",

@@ -1,5 +1,5 @@
-"""Warns about descriptor state that criu leaves out of a snapshot without failing, such as unread inotify
-events. Only a restored job lacks that state; the job that runs on after the take keeps it.
+"""Warns about descriptor state that criu leaves out of a snapshot without failing, such as unread UDP
+datagrams. Only a restored job lacks that state; the job that runs on after the take keeps it.
 """
 
 from __future__ import annotations
@@ -11,11 +11,8 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
-# Warnings of criu/fsnotify.c (with the file's id) and criu/sk-inet.c (with the socket's inode).
-_EVENTS = re.compile(r"The 0x([0-9a-f]+) inotify events will be dropped")
+# A warning of criu/sk-inet.c, with the socket's inode.
 _DATAGRAMS = re.compile(r"Read queue is dropped for socket ([0-9a-f]+)")
 _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
 """Matches the line in criu's log by which our library in criu reports a terminal whose unread bytes are not
@@ -29,10 +26,6 @@ _IN_ONESHOT = 0x80000000
 _RETRY_FIX = "if the job needs the unread data, take the job at a moment when it has read everything"
 
 _LOSSES = {
-    "inotify-unread": (
-        "unread inotify events are not in the snapshot: a restored job misses them",
-        _RETRY_FIX,
-    ),
     "udp-unread": ("unread UDP datagrams are not in the snapshot: a restored job misses them", _RETRY_FIX),
     "terminal-unread": (
         "unread terminal bytes are not in the snapshot: a restored job misses them",
@@ -43,31 +36,14 @@ _LOSSES = {
 }
 
 
-def findings(process: ProcessInfo) -> Iterator[Finding]:
-    """Before a take, warn about each eventfd of a process that has EFD_SEMAPHORE, because criu restores it
-    without that flag. Linux shows the flag since 6.5.
-    """
-    for descriptor in process.descriptors:
-        is_eventfd = descriptor.target == "anon_inode:[eventfd]"
-        if is_eventfd and "semaphore: 1" in procfs.fdinfo(process.member.pid, descriptor.fd):
-            yield Finding(
-                "eventfd-semaphore",
-                Severity.WARNING,
-                "criu restores an eventfd without EFD_SEMAPHORE: one read then takes its whole count",
-                f"{process.who} fd {descriptor.fd}",
-                "if the count can exceed 1, use a pipe or a POSIX semaphore",
-            )
-
-
 def findings_after_dump(folder: Path) -> list[Finding]:
-    """After the pause, warn about descriptor state that the snapshot lacks, such as unread inotify events or
-    UDP datagrams. It reads criu's images and log in `folder`.
+    """After the pause, warn about descriptor state that the snapshot lacks, such as unread UDP datagrams. It
+    reads criu's images and log in `folder`.
     """
     log = (folder / "dump.log").read_text(errors="replace")
-    inotify_ids = {int(digits, 16) for digits in _EVENTS.findall(log)}
     socket_inodes = {int(digits, 16) for digits in _DATAGRAMS.findall(log)}
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
-    lost = [(code, entry.id) for entry in files for code in _losses(entry, inotify_ids, socket_inodes)]
+    lost = [(code, entry.id) for entry in files for code in _losses(entry, socket_inodes)]
     holders = images.holders(folder) if lost else {}
     warnings = [_warning(code, holders.get(file_id, "")) for code, file_id in lost]
     terminals = {*_TERMINALS.findall(log), *_ENDS_OF_FILE.findall(log)}
@@ -85,9 +61,7 @@ def _warning(code: str, evidence: str) -> Finding:
     return Finding(code, Severity.WARNING, what, evidence, fix)
 
 
-def _losses(entry: Any, inotify_ids: set[int], socket_inodes: set[int]) -> Iterator[str]:
-    if entry.id in inotify_ids:
-        yield "inotify-unread"
+def _losses(entry: Any, socket_inodes: set[int]) -> Iterator[str]:
     if entry.HasField("isk") and entry.isk.ino in socket_inodes:
         yield "udp-unread"
     if any(watch.mask & _IN_ONESHOT for watch in entry.ify.wd):  # criu/fsnotify.c, restore_one_inotify

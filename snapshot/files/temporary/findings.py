@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.files.temporary.selection import (
     MOST_BYTES,
     is_dispensable,
 )
-from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity
+from cw_snapshot.snapshot.findings import LEFT_BEHIND, LOSS, Finding, Severity
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists
 
 _MOST_WARNINGS = 16
@@ -27,6 +27,8 @@ _LACKING = Finding(
     fix=f"the limit for each node is {listing.MOST_ENTRIES} files, and {MOST_BYTES >> 20} MiB for those that "
     "can't be streamed. If the job needs more, keep them outside TMPDIR, on a shared file system",
 )
+_LOST = replace(_LACKING, what="the snapshot lacks temporary files of the job", variant=LOSS)
+_CACHE_LACKING = replace(_LACKING, what="a temporary cache of the job is left behind, wholly or in part")
 _MAYBE_LACKING = replace(
     _LACKING,
     what="temporary files that may be the job's are left behind",
@@ -39,8 +41,13 @@ _NOT_REMADE = replace(
 )
 
 
-def left_behind(unstored: Iterable[ListedEntry], unfinished: dict[str, str]) -> list[Finding]:
-    """Return a warning for each of the job's outermost entries that is not stored whole."""
+def left_behind(
+    unstored: Iterable[ListedEntry], unfinished: dict[str, str], lost: Collection[str]
+) -> list[Finding]:
+    """Return a warning for each of the job's outermost entries that is not stored whole.
+
+    :param lost: those of them that lack more than caches.
+    """
     sizes: dict[str, list[int]] = {}
     for entry in unstored:
         if not is_dispensable(entry.path):
@@ -49,7 +56,10 @@ def left_behind(unstored: Iterable[ListedEntry], unfinished: dict[str, str]) -> 
     reasons |= {
         top: "not all could be listed" for path, top in unfinished.items() if not is_dispensable(path)
     }
-    return [replace(_LACKING, evidence=f"{top}: {reasons[top]}") for top in sorted(reasons)[:_MOST_WARNINGS]]
+    return [
+        replace(_LOST if top in lost else _CACHE_LACKING, evidence=f"{top}: {reasons[top]}")
+        for top in sorted(reasons, key=lambda top: (top not in lost, top))[:_MOST_WARNINGS]
+    ]
 
 
 def doubts(

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from posixpath import dirname
 from typing import NamedTuple
 
 from cw_snapshot.snapshot.kernel.access.roots import Root
@@ -20,6 +21,21 @@ _OURS = re.compile(r"cw-snapshot-\d|cw-mirror-|\.cw-|.*\.cw-arriving$|sem\.")
 """Matches the names to skip: our own files, and named semaphores. A semaphore is mapped under a deleted name,
 and is restored with that mapping.
 """
+_CACHE_NAME = re.compile(
+    r"(.*[-_.])?caches?([-_.].*)?|__pycache__|ComputeCache|torchinductor_.+|\.?triton|torch_extensions|\.nv",
+    re.IGNORECASE,
+)
+
+
+def is_cache(path: str, top: str) -> bool:
+    """Return whether a path is or lies in a cache, which its program fills again.
+
+    :param top: the job's outermost entry above it. The names of the folders around that say nothing.
+    """
+    names = path.removeprefix(dirname(top)).split("/")
+    # A job remembers the path of torch.compile's precompiled header.
+    is_header = names[-2:-1] == ["precompiled_headers"] and path.endswith(".h")
+    return not is_header and any(map(_CACHE_NAME.fullmatch, names))
 
 
 class ListedEntry(NamedTuple):
@@ -71,28 +87,38 @@ def walk(groups: Iterable[Iterable[str]], root: Root, uid: int) -> TemporaryList
     """List the paths in `groups`, and everything below them that belongs to user `uid`.
 
     :param groups: the most important group comes first, since the listing ends at :data:`MOST_ENTRIES`.
-        Within a group, shallow entries come before deep ones.
+        Within a group, shallow entries come before deep ones. The contents of caches come last of all.
     """
     listing = TemporaryListing()
     reader = FolderReader(root, MOST_ENTRIES)
+    caches: deque[ListedEntry] = deque()
+
+    def add(pending: deque[ListedEntry]) -> None:
+        while pending:
+            entry = pending.popleft()
+            if entry.stat.st_uid != uid or entry.path in listing.entries:
+                continue
+            is_folder = stat.S_ISDIR(entry.stat.st_mode)
+            if is_folder and pending is not caches and is_cache(entry.path, entry.top):
+                caches.append(entry)
+                continue
+            listing.entries[entry.path] = entry
+            if is_folder:
+                for child in reader.entries(entry.path):
+                    if not _is_mounted(child, entry):
+                        pending.append(child._replace(top=entry.top))
+
     for tops in groups:
-        pending: deque[ListedEntry] = deque()
+        outermost: deque[ListedEntry] = deque()
         for top in tops:
             reader.names_left -= 1
             if reader.names_left < 0:
                 listing.unfinished[top] = top
                 continue
             with suppress(OSError):  # removed meanwhile
-                pending.append(ListedEntry(top, lstat_path(top, root), top))
-        while pending:
-            entry = pending.popleft()
-            if entry.stat.st_uid != uid or entry.path in listing.entries:
-                continue
-            listing.entries[entry.path] = entry
-            if stat.S_ISDIR(entry.stat.st_mode):
-                for child in reader.entries(entry.path):
-                    if not _is_mounted(child, entry):
-                        pending.append(child._replace(top=entry.top))
+                outermost.append(ListedEntry(top, lstat_path(top, root), top))
+        add(outermost)
+    add(caches)
     listing.unfinished |= {folder: listing.entries[folder].top for folder in reader.unfinished}
     return listing
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import re
 import stat
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
@@ -92,6 +93,11 @@ class TemporaryFileOwnership:
                 return True
             path = path.rpartition("/")[0]
         return False
+
+    def overfilled_folders(self) -> list[str]:
+        """Return the shared folders that this job has made too full, so that its files are not all known."""
+        own_count = Counter(map(dirname, self.own))
+        return [folder for folder in self.too_full if own_count[folder] > MOST_ENTRIES // 2]
 
     def add_private_tmpdirs(self) -> None:
         for location in self.locations:

@@ -43,10 +43,10 @@ from cw_snapshot.snapshot.files.take.required_paths import (
     RequiredPath,
     inspect_paths,
 )
-from cw_snapshot.snapshot.files.temporary import left_files, listing, memory_search
+from cw_snapshot.snapshot.files.temporary import left_files, listing, memory_search, unstored
 from cw_snapshot.snapshot.files.temporary.copies import TemporaryCopies
 from cw_snapshot.snapshot.files.temporary.findings import doubts, left_behind
-from cw_snapshot.snapshot.files.temporary.listing import ListedEntry, TemporaryListing
+from cw_snapshot.snapshot.files.temporary.listing import ListedEntry, TemporaryListing, is_cache
 from cw_snapshot.snapshot.files.temporary.locations import environment_of, locations_of
 from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE, TemporaryFileOwnership
 from cw_snapshot.snapshot.files.temporary.places import find_places
@@ -124,7 +124,7 @@ class TemporaryFiles:
         self.stored: set[str] = set()
         """The paths of the closed files that are stored, or would be."""
         self.lost: set[str] = set()
-        """The job's outermost files and folders that are not stored whole, or would not be."""
+        """The job's outermost files and folders that lack more than caches in the snapshot, or would."""
         self._places: list[RequiredPath] = []
         """The folders and FIFOs that a restore makes again."""
         self.findings: list[Finding] = []
@@ -298,6 +298,7 @@ class TemporaryFiles:
             TEMPORARY_KEY: {
                 "tmpdirs": self.tmpdirs,
                 "files": [record.to_json() for record in self._records],
+                "unstored": unstored.to_json(self.lost, self._listing.entries),
                 "began_ms": self._began_ms,
                 "shared": [path for path in shared if len(path) < _MOST_SHARED_LENGTH][:_MOST_SHARED],
                 "own": [
@@ -358,7 +359,7 @@ class TemporaryFiles:
         job_files = [
             entry for entry in self._own_closed_files() if not self.resting.has(entry.path, entry.stat)
         ]
-        job_files.sort(key=lambda entry: is_dispensable(entry.path))
+        job_files.sort(key=lambda entry: (is_dispensable(entry.path), is_cache(entry.path, entry.top)))
         return within_budget(job_files, self._budget) if job_files else []
 
     @cached_property
@@ -380,16 +381,19 @@ class TemporaryFiles:
         """Note the folders and the findings of a snapshot that has these closed files."""
         is_own = self._ownership.is_own
         self.stored = {entry.path for entry in stored}
-        unstored = [
+        lacking = [
             entry for entry in self._closed_files() if is_own(entry.top) and entry.path not in self.stored
         ]
         unfinished = {path: top for path, top in self._listing.unfinished.items() if is_own(top)}
-        self.lost = {entry.top for entry in unstored if not is_dispensable(entry.path)}
-        self.lost.update(top for path, top in unfinished.items() if not is_dispensable(path))
-        lost_count = Counter([*(dirname(entry.path) for entry in unstored), *unfinished])
+        unfinished |= {folder: folder for folder in self._ownership.overfilled_folders()}
+        top_by_path = {entry.path: entry.top for entry in lacking} | unfinished
+        self.lost = {
+            top for path, top in top_by_path.items() if not (is_dispensable(path) or is_cache(path, top))
+        }
+        lost_count = Counter([*(dirname(entry.path) for entry in lacking), *unfinished])
         self._places = find_places(
             self._ownership, self._listing.entries.values(), stored, lost_count, self._root
         )
-        self.findings = left_behind(unstored, unfinished) + doubts(
+        self.findings = left_behind(lacking, unfinished, self.lost) + doubts(
             self._ownership, self._argument_paths, self._held, self.access
         )

@@ -53,6 +53,12 @@ class ExternalConnection:
     descriptors_in_flight: bool = False
 
 
+def reconnects(end: UnixSocket, peer_name: bytes) -> bool:
+    """Return whether a connection is idle, and its client library is known to connect again."""
+    is_idle = not (end.unread or end.unsent)
+    return is_idle and _RECONNECTING.fullmatch(diag.name_text(peer_name)) is not None
+
+
 def finding_for(connection: ExternalConnection) -> Finding | None:
     """Return the refusal or warning for a unix connection that leaves the job; None if it is harmless."""
     end = connection.end
@@ -96,12 +102,10 @@ def finding_for(connection: ExternalConnection) -> Finding | None:
             "passed file descriptors wait in the socket",
             "let the job receive the descriptors before the take",
         )
-    is_idle = not (end.unread or end.unsent)
-    if is_idle and _RECONNECTING.fullmatch(name):
+    if reconnects(end, connection.peer_name):
         return None
     what = (
-        "the job has a unix connection to a process outside the job: "
-        "after a restore that connection is closed"
+        "the job has a unix connection to a process outside the job: after a restore that connection is reset"
     )
     fix = "make sure that the job reconnects and survives SIGPIPE, or start the other process as part of it"
     return Finding(CLOSED, Severity.WARNING, what, evidence, fix, target=target)

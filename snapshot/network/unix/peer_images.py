@@ -2,7 +2,8 @@
 
 Our library in criu hides the peers from criu, and records them in a file
 (native/criu_cow/dump_fixes/unix_peers.c). A connection to a process outside the job stays as criu saw it:
-closed by the other end, and holding the data that the job had not read yet.
+closed by the other end, and holding the data that the job had not read yet. If more could have come, it is
+marked, so that a restore resets it (native/criu_cow/restore/cut_streams.c).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.net import netlink
 from cw_snapshot.snapshot.network.unix import diag
 from cw_snapshot.snapshot.network.unix.backlog import NotAcceptedError
-from cw_snapshot.snapshot.network.unix.findings import CLOSED
+from cw_snapshot.snapshot.network.unix.findings import CLOSED, reconnects
 
 EXTERNAL = 1
 """criu's flag USK_EXTERN (criu/sk-unix.c), for an entry in its images that only names a datagram socket
@@ -29,6 +30,9 @@ _PEERS_FILE = "unix-peers"
 _PEER_NAME = 0x7000
 """The type of our own netlink message in that file: a socket's inode, and its peer's address."""
 _INODE_AND_FAMILY = struct.Struct("=I2x")
+_CUT_SECONDS = 1000003
+"""The send timeout that marks a cut connection (native/criu_cow/base/cut_streams.h)."""
+_RCV_SHUTDOWN = 1
 
 
 def prepare(folder: Path) -> None:
@@ -144,11 +148,15 @@ def _leave_unconnected(image: Any, end: diag.UnixSocket, peer_name: bytes) -> li
     is_socket_pair = end.peer and not (peer_name or end.name)
     if is_socket_pair:
         what = (
-            "one end of a socket pair is outside the job: after a restore the job finds the connection closed"
+            "one end of a socket pair is outside the job: after a restore the job finds the connection reset"
         )
         warnings.append(Finding(CLOSED, Severity.WARNING, what, f"socket:[{end.inode}]"))
     if end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED:
         _clear_name(image)
+        has_ended = end.shutdown & _RCV_SHUTDOWN
+        if not (has_ended or reconnects(end, peer_name)):
+            image.opts.so_snd_tmo_sec = _CUT_SECONDS
+            image.opts.so_snd_tmo_usec = 0
     return warnings
 
 

@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.files.descriptors import live_findings as descriptors
 from cw_snapshot.snapshot.files.descriptors import pipes
 from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
-from cw_snapshot.snapshot.files.special import lost_state, terminals, watches
+from cw_snapshot.snapshot.files.special import terminals, watches
 from cw_snapshot.snapshot.findings import Finding, merge_similar, refusal
 from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, scan_finds_guards
@@ -125,7 +125,6 @@ def _check_process(process: ProcessInfo, criu: Criu) -> Iterator[Finding]:
         )
     yield from watches.findings(process)
     yield from kernel_file_findings.findings(process)
-    yield from lost_state.findings(process)
     yield from short_transfers.findings(process)
     yield from linked_files.findings(who, process.member.pid, process.descriptors, process.mappings)
     yield from _check_tmpfs_files(process, who)

@@ -41,6 +41,7 @@ from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
 from cw_snapshot.coordinator.records.jobs.local import JobStore, read_records
 from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.findings import LOSS
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.source import MigrationSource
@@ -169,6 +170,7 @@ class SourceParticipant(MigrationParticipant):
         sockets = self._tree.skeleton()
         return {
             "sockets": sockets,
+            "losses": [str(note) for note in self._tree.notes if note.variant == LOSS],
             **self._tree.connections.facts,
             "unread_terminals": self._tree.unread_terminals(),
         }

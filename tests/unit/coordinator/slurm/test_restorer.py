@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
 from cw_snapshot.coordinator.slurm.node import on_begin, restorer
 from cw_snapshot.errors.versions import VersionDiffersError
 from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
+from cw_snapshot.snapshot.restore.errors import SnapshotIncompleteError
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 from cw_snapshot.storage.catalog.repository import Repository
@@ -107,6 +108,16 @@ def step(tmp_path, monkeypatch):
 def test_a_saved_step_is_resumed_although_its_handler_has_written_a_checkpoint(step):
     assert step.resume(SAVED, ended_at=TAKEN - 5).outcome == "resumed"
     assert step.outcomes() == [("resumed", "preemption")]
+
+
+@pytest.mark.parametrize("last_end", [SAVED, LastEnd()])
+def test_an_incomplete_snapshot_starts_the_step_anew_at_once(step, last_end):
+    newest = step.take(TAKEN + 60)
+    incomplete = SnapshotIncompleteError(evidence=["a process downloads into a pipe"])
+    step.errors = [RemoteError(error_document(incomplete), "n0")]
+    decision = step.resume(last_end)
+    assert (decision.outcome, step.tried) == ("anew", [newest])
+    assert f"{newest} is incomplete" in str(decision) and "downloads into a pipe" in str(decision)
 
 
 def test_a_fresh_snapshot_wins_after_a_nodes_death_and_counts_as_a_saving(step):

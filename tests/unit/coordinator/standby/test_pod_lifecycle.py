@@ -335,10 +335,11 @@ def test_a_failure_stands_after_a_stop_that_the_twin_has_not_had(run, agent, tmp
     assert not run_notes.note_failure_on_trial(agent)
 
 
-def test_a_newer_own_checkpoint_starts_the_run_anew_at_once(run, agent, tmp_path, monkeypatch):
+@pytest.mark.parametrize("cause", [OutcomeCause.OWN_CHECKPOINT, OutcomeCause.INCOMPLETE])
+def test_a_final_objection_starts_the_run_anew_at_once(run, agent, tmp_path, monkeypatch, cause):
     def resume(_caller, _silent, _bring_back, interruption):
         assert interruption.last_end.prefers_own_checkpoint
-        return ResumeResult(agent.job, objection=StartAnew(OutcomeCause.OWN_CHECKPOINT, "it is newer"))
+        return ResumeResult(agent.job, objection=StartAnew(cause, "it must"))
 
     publish(run)
     run.stop("b")
@@ -347,7 +348,7 @@ def test_a_newer_own_checkpoint_starts_the_run_anew_at_once(run, agent, tmp_path
         resume_or_start._resume_wrapped_pods(agent, (), mock.Mock(), is_rollback=False)
     assert run.ask("a") == "run"
     assert list(run.record.abandoned) == [agent.job]
-    assert outcomes(run, tmp_path) == [("not-saved", "late"), ("started-anew", "own-checkpoint")]
+    assert outcomes(run, tmp_path) == [("not-saved", "late"), ("started-anew", cause)]
 
 
 @pytest.mark.parametrize("is_saved", [True, False])
