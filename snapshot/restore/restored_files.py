@@ -34,6 +34,7 @@ from cw_snapshot.snapshot.files.libraries.container_inputs import ContainerInput
 from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies
 from cw_snapshot.snapshot.files.records import FileRecord, with_tmpdirs
 from cw_snapshot.snapshot.files.restore import missing_paths, own_files, projected_volumes
+from cw_snapshot.snapshot.files.restore.backups import FileRewind
 from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile, apply, edit_images
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
@@ -89,6 +90,8 @@ class RestoredFiles:
 
         # What prepare() sets up for criu.
         self._datagram_peers: dict[int, bytes] = {}
+        self.rewinds: list[FileRewind] = []
+        """The files that it has cut or replaced."""
         self._ghosts: list[Path] = []
         """The temporary names under which criu recreates the job's open but deleted ("ghost") files."""
         self._recreated: recreated_files.RecreatedFiles | None = None
@@ -361,6 +364,7 @@ class RestoredFiles:
             own=own,
             root=self._root,
             reversible=self.reversible,
+            on_rewind=self.rewinds.append,
             working=next((Path(path) for path in self._metadata["directories"] if path != "/"), None),
         )
 

@@ -45,6 +45,7 @@ from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.files.later.restore import PostSnapshotFiles
 from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies, missed_updates
 from cw_snapshot.snapshot.files.proc_sys.restore import RestoredKernelFiles
+from cw_snapshot.snapshot.files.restore.backups import FileRewind
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
 from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
@@ -222,6 +223,11 @@ class TreeRestore:
     def owner(self) -> int:
         """The uid of the job's recorded owner."""
         return privileges.owner_of(self._metadata, self._user)
+
+    @property
+    def rewinds(self) -> list[FileRewind]:
+        """The job's files that :meth:`prepare` has cut or replaced, even if it has failed."""
+        return self._files.rewinds
 
     def later_files(
         self, job: str, working: str, command: Sequence[str], paused_at: float

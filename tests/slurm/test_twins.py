@@ -179,6 +179,43 @@ def test_a_job_that_fails_after_a_save_gets_its_twins_start_once(site):
         assert site.output(job).count("because it has failed after it was resumed") == 1
 
 
+_APPENDS_ROWS = """
+import os, socket, time
+host = socket.gethostname()
+done = int(open("last.ckpt").read()) if os.path.exists("last.ckpt") else 0
+with open("rows.csv", "a", buffering=1) as rows:
+    for number in range(done, 9):
+        while number in (3, 6) and not os.path.exists(f"../go-{number}"):
+            assert socket.gethostname() == host
+            time.sleep(0.1)
+        assert socket.gethostname() == host
+        print(number, file=rows)
+        with open("last.ckpt", "w") as checkpoint:
+            print(number + 1, file=checkpoint)
+"""
+
+
+@pytest.mark.slow
+def test_a_start_from_the_top_finds_the_rows_that_a_restore_had_cut_off(site):
+    site.as_user("mkdir", "-p", "outer/rows")
+    folder = site.home / "outer/rows"
+    (folder / "rows.py").write_text(_APPENDS_ROWS)
+    rows = folder / "rows.csv"
+    job = site.submit("srun python3 rows.py", f"--chdir={folder}", f"--output={site.home}/slurm-%j.out")
+    site.wait("it has three rows", lambda: rows.exists() and len(rows.read_text().split()) == 3)
+    site.take(f"{job}.0")
+    (folder.parent / "go-3").touch()
+    site.wait("it has six rows", lambda: (folder / "last.ckpt").read_text() == "6\n")
+    site.lose(site.slurm.facts(job)["NodeList"])
+    site.restart(job)
+    site.wait("it is requeued again", lambda: site.slurm.facts(job)["Restarts"] == "2")
+    (folder.parent / "go-6").touch()
+    site.restart(job)
+    assert site.finish(job) == ("COMPLETED", "0:0")
+    assert "its tail back" in site.output(job)
+    assert rows.read_text().split() == list("012345678")
+
+
 def test_after_a_failed_save_the_jobs_own_checkpoint_wins_over_an_old_snapshot(site):
     ours, twin = twins(site, REQUEUES)
     site.take(f"{ours.id}.0")

@@ -248,6 +248,8 @@ class HollowRestore(TreeBuilder):
     def file_changes(self) -> TreeFileChanges:
         return no_changes()
 
+    rewinds = ()
+
     def later_files(self, *_: object) -> SimpleNamespace:
         moves = SimpleNamespace(finish=no_findings)
         entries = [SimpleNamespace(path="/data/events.1", is_checkpoint=False)]

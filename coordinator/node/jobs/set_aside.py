@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.local import JobStore, read_records
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
+from cw_snapshot.snapshot.files.later.rewinds import RewoundFiles
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, of_container
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
@@ -32,12 +33,17 @@ def put_back(
 
 
 def put_back_in_container(job: str, standby: int, container: Container, command: Sequence[str]) -> list[str]:
-    """As :func:`put_back`, in the container of the standby with this pid."""
+    """As :func:`put_back`, in the container of the standby with this pid. Also give the job the files back
+    that restores have cut or replaced.
+    """
     from cw_snapshot.snapshot.containers.namespaces import root_of  # late, because `run` does not need it
 
     with dropping(OSError, CwError):
         root = root_of(standby, container)
-        return CheckpointMoves(job, [working_folder(standby)], command, root, of_container(root)).put_back()
+        working = working_folder(standby)
+        user = of_container(root)
+        lines = CheckpointMoves(job, [working], command, root, user).put_back()
+        return lines + RewoundFiles(job, working, root, user).give_back()
     return []
 
 

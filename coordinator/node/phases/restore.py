@@ -275,7 +275,10 @@ class RestoreParticipant(Participant):
         tree_restore, _ = self._restoring
         assert self._streams is not None
         make_private_dir(self._log.parent)
-        self._streams.write_files(tree_restore, self._request.snapshot)
+        try:
+            self._streams.write_files(tree_restore, self._request.snapshot)
+        finally:
+            self._later.note_rewinds(tree_restore)
 
     def _skeleton(self) -> None:
         tree_restore, reader = self._restoring

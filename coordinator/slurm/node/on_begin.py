@@ -49,6 +49,7 @@ from cw_snapshot.coordinator.slurm.rules.rebuilding import may_be_behind, rebuil
 from cw_snapshot.coordinator.slurm.rules.steering import requeues_for_other_nodes
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
+from cw_snapshot.snapshot.files.later.rewinds import RewoundFiles
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel.access.credentials import of_account
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
@@ -251,15 +252,21 @@ def _start(caller: CallingTask, record: SlurmJobRecord, steps: str, why: str) ->
 
 
 def _put_back(caller: CallingTask, record: SlurmJobRecord) -> None:
-    """Put back the checkpoints that a restore has set aside, since the job will look for its newest."""
+    """Put back the checkpoints that a restore has set aside, since the job will look for its newest, and
+    the files that go with them.
+    """
+    task = process_key(caller.peer.pid, caller.peer.starttime)
     for step in record.steps:
+        if step.state == "abandoned" and step.attempt < record.attempt:
+            with dropping(OSError, CwError):
+                tell_job(RewoundFiles(step.id, step.folder, ROOT, of_account(record.uid)).give_back(), task)
         with dropping(OSError, CwError):  # no reason to keep a job from starting
             job = ClusterJobStore.of(caller.settings).find(step.id) if step.state != "finished" else None
             if not job or not job.restored_from:
                 continue
             if step not in record.running:
                 moves = CheckpointMoves(step.id, [step.folder], job.command, ROOT, of_account(record.uid))
-                tell_job(moves.put_back(), process_key(caller.peer.pid, caller.peer.starttime))
+                tell_job(moves.put_back(), task)
 
 
 def _run_restorer(caller: CallingTask, seconds_left: int) -> None:

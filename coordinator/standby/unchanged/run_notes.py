@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import (
     FAILED_AFTER_RESUME,
     LONGEST_UPGRADE,
+    MOST_RESTORE_FAILURES,
     OwnFailure,
     StartAnew,
 )
@@ -88,10 +89,14 @@ def start_anew(caller: StandbyClient, objection: StartAnew) -> NoReturn:
 
     :raises RunNotResumedError: always.
     """
-    for line in put_back_in_container(caller.job, caller.peer.pid, caller.container, caller.request.command):
-        caller.log(line)
+    _put_back(caller)
     change_generation(caller, lambda stored: replace(stored, objection=objection))
     raise RunNotResumedError(job=caller.job, why=objection.why)
+
+
+def _put_back(caller: StandbyClient) -> None:
+    for line in put_back_in_container(caller.job, caller.peer.pid, caller.container, caller.request.command):
+        caller.log(line)
 
 
 def note_other_version(caller: StandbyClient, refusal: CwError) -> None:
@@ -163,8 +168,11 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
             end = generation.end(began)
             yield Interruption(end.how, end.cause, str(generation.since), ended_at=end.noticed_at)
     except CwError as error:
+        count_failure = partial(after_failure, error=error, began=began, now=runtime.time())
+        if count_failure(generation).failures >= MOST_RESTORE_FAILURES:  # the drivers now start it anew
+            _put_back(caller)
         with dropping(CwError):
-            change_generation(caller, partial(after_failure, error=error, began=began, now=runtime.time()))
+            change_generation(caller, count_failure)
         raise
 
     now = runtime.time()

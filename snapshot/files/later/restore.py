@@ -29,6 +29,7 @@ from cw_snapshot.snapshot.files.later.own_checkpoints import (
     OwnCheckpointSearch,
     newest_whole,
 )
+from cw_snapshot.snapshot.files.later.rewinds import RewoundFiles
 from cw_snapshot.snapshot.files.records import is_volatile, is_within
 from cw_snapshot.snapshot.kernel.access.credentials import call_as
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
@@ -71,6 +72,7 @@ class PostSnapshotFiles:
         )
         self._returned: Collection[int] = ()
         self._seen_checkpoints: list[str] = []
+        self.rewound = RewoundFiles(job, working, root, self._who)
         self.entries: list[PostSnapshotEntry] = []
         self.unfinished: list[str] = []
         """Folders that were too large to search."""

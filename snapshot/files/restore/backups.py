@@ -12,6 +12,7 @@ import stat
 import zlib
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
@@ -21,6 +22,15 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, exists, open_
 FOLDER = ".cw-replaced"
 _LONGEST_STEM = 190
 """How many bytes of a file's name are kept in the name of its backup, so that all fits into NAME_MAX."""
+
+
+class FileRewind(NamedTuple):
+    """A file that a restore has cut or replaced, so that it has `size` bytes."""
+
+    path: str
+    backup: str
+    size: int
+    is_cut: bool
 
 
 def backup_path(path: Path, tag: str, working: Path | None, root: Root) -> Path:

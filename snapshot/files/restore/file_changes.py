@@ -21,8 +21,8 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.change_notes import FileChangeNote
-from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore.backups import backup_name, backup_path
+from cw_snapshot.snapshot.files.records import FileRecord, is_volatile
+from cw_snapshot.snapshot.files.restore.backups import FileRewind, backup_name, backup_path
 from cw_snapshot.snapshot.files.restore.comparison import (
     FilesDifferError,
     redirected_path,
@@ -67,6 +67,7 @@ def apply(
     root: Root = ROOT,
     reversible: bool = False,
     working: Path | None = None,
+    on_rewind: Callable[[FileRewind], None] = lambda _: None,
 ) -> dict[int, ImageEdit]:
     """Create, truncate, replace or copy each of the job's files, as the restore has decided.
 
@@ -79,6 +80,7 @@ def apply(
     :param reversible: also save the files in /dev/shm that are replaced, and the caller deletes those
         backups. Otherwise they get none: each restore would leave one more in the node's memory.
     :param working: the job's working folder, which gets the backups if it can.
+    :param on_rewind: is told of each file that was cut or replaced, apart from logs and temporary files.
     :returns: the edits that criu's images need to match, by criu's file id.
     """
     edits: dict[int, ImageEdit] = {}
@@ -105,6 +107,10 @@ def apply(
             # What is in /dev/shm counts as the job's memory, and a redirected file is left as it is.
             is_touched = not (new_path or record.path.startswith(_SHARED_MEMORY))
             notes += map(FileChangeNote if is_touched else str, lines)
+            is_disposable = decision.is_log or record.in_tmpdir or is_volatile(record.path)
+            if backup and not is_disposable:
+                is_cut = decision.act is FileAction.REWIND
+                on_rewind(FileRewind(record.path, str(backup), record.size, is_cut))
 
         if new_path:
             # A copy that is created with a user's credentials may not get the recorded mode.

@@ -226,6 +226,8 @@ class TreeRestore(_Builder):
     def file_changes(self) -> TreeFileChanges:
         return no_changes()
 
+    rewinds = ()
+
     def later_files(self, *_: object) -> SimpleNamespace:
         moves = SimpleNamespace(finish=lambda **_: [])
         return SimpleNamespace(

@@ -6,7 +6,9 @@ moved out of the job's sight.
 
 from __future__ import annotations
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
+from cw_snapshot.coordinator.protocol.lifecycle.start import trial_end
 from cw_snapshot.coordinator.protocol.messages.restore import (
     PostSnapshotEntries,
 )
@@ -54,6 +56,12 @@ class LaterEntries:
             "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
             "unfinished": later.unfinished[:_MOST_REPORTED],
         }
+
+    def note_rewinds(self, tree_restore: TreeRestore) -> None:
+        """Record which files were cut or replaced, if the job's scheduler may start it from the top."""
+        if self._files and self._request.into and tree_restore.rewinds:
+            until = trial_end(runtime.time(), self._request.record["lost"]["seconds"])
+            self._files.rewound.note(tree_restore.rewinds, until)
 
     def set_aside(self, other_jobs: dict[str, JobFolders] | None) -> list[str]:
         """Move the job's later checkpoints, unless `other_jobs` is None. Return the notes on that."""

@@ -210,6 +210,7 @@ def replace_trees() -> None:
         "snapshot.kernel.procfs:catches": _catches,
         "snapshot.restore.user_restore:restore_class_for": _returning(TreeRestore),
         "snapshot.files.later.moves:CheckpointMoves": _CheckpointMoves,
+        "snapshot.files.later.rewinds:RewoundFiles": _returning(SimpleNamespace(give_back=list)),
         "coordinator.node.jobs.set_aside:working_folder": lambda pid: containers[pid].copy.folder,
         "coordinator.node.jobs.set_aside:put_back_in_container": lambda _job, pid, *_: _CheckpointMoves(
             "", [containers[pid].copy.folder]
