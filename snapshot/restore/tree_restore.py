@@ -68,6 +68,7 @@ from cw_snapshot.snapshot.network import bound_ports
 from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.network.tcp import resets
+from cw_snapshot.snapshot.process import time_budget
 from cw_snapshot.snapshot.process.attributes.inherited import DEFAULT_SETTINGS, InheritedSettings
 from cw_snapshot.snapshot.process.attributes.restore import NumaPlacingSink, RestoredTuning
 from cw_snapshot.snapshot.process.guard import Guard
@@ -513,6 +514,12 @@ class TreeRestore:
         """
         if self._staging:
             self._staging.fill(runs)
+
+    def renew_time_budget(self, began: float) -> None:
+        """Let a budget of wall-clock time count from `began`, in seconds since 1970. Call it after
+        :meth:`fill`. Raises :class:`RestoreRefusedError` if the job has one that can't be renewed.
+        """
+        raise_if_refused(time_budget.renew(self._pids.values(), began))
 
     def detach(self) -> tree.Tree:
         """Let criu finish and exit, and return the restored tree, whose processes stay stopped. In a
