@@ -2,15 +2,16 @@
  *
  *     optional /path/to/this.so /path/to/cw-task /path/to/slurm-rules
  *
- * It waits for nobody, and no hook fails. The batch script's node decides for the whole job, and the steps
- * inherit that in STATE. A user can forge all that is read here, and gains nothing: the policy runner asks
- * Slurm itself which jobs it protects.
+ * It waits for nobody, and no hook fails, except as script_namespace.h says. The batch script's node decides
+ * for the whole job, and the steps inherit that in STATE. A user can forge all that is read here, and gains
+ * nothing: the policy runner asks Slurm itself which jobs it protects.
  */
 #define _GNU_SOURCE
 #include "added_variables.h"
 #include "image_stamp.h"
 #include "io_uring_filter.h"
 #include "moved_script.h"
+#include "script_namespace.h"
 
 #include <dirent.h>
 #include <fcntl.h>
@@ -263,6 +264,15 @@ int slurm_spank_user_init(spank_t spank, int argc, char **argv)
 	return 0;
 }
 
+/* For dl_iterate_phdr(3), which goes by the order of loading. */
+static int is_pyxis_after_us(struct dl_phdr_info *library, size_t size, void *has_seen_us)
+{
+	for (int i = 0; i < library->dlpi_phnum; i++)
+		if ((uintptr_t)&wraps - library->dlpi_addr - library->dlpi_phdr[i].p_vaddr < library->dlpi_phdr[i].p_memsz)
+			*(int *)has_seen_us = 1;
+	return *(int *)has_seen_us && strstr(basename(library->dlpi_name), "pyxis");
+}
+
 int slurm_spank_task_init_privileged(spank_t spank, int argc, char **argv)
 {
 	uint32_t job = number(spank, S_JOB_ID), step = number(spank, S_JOB_STEPID);
@@ -286,6 +296,11 @@ int slurm_spank_task_init_privileged(spank_t spank, int argc, char **argv)
 	/* Only root can add a filter without no_new_privs, which would disable setuid programs. */
 	if (wraps && !geteuid())
 		cw_deny_io_uring();
+	if (step <= SLURM_MAX_NORMAL_STEP_ID && !geteuid())
+		cw_approach_script(job, number(spank, S_JOB_UID));
+	/* A pyxis that comes after us would look for its container in the wrong /proc. */
+	if (*image && dl_iterate_phdr(is_pyxis_after_us, &(int){ 0 }))
+		cw_script.obstacle = "in plugstack.conf, our line must come after the line for pyxis";
 	return 0;
 }
 
@@ -299,15 +314,6 @@ static int is_program(spank_t spank, const char *name)
 			return 1;
 	/* --bcast names a folder. */
 	return !access(name, X_OK) && name[strlen(name) - 1] != '/';
-}
-
-/* For dl_iterate_phdr(3), which goes by the order of loading. */
-static int is_pyxis_after_us(struct dl_phdr_info *library, size_t size, void *has_seen_us)
-{
-	for (int i = 0; i < library->dlpi_phnum; i++)
-		if ((uintptr_t)&wraps - library->dlpi_addr - library->dlpi_phdr[i].p_vaddr < library->dlpi_phdr[i].p_memsz)
-			*(int *)has_seen_us = 1;
-	return *(int *)has_seen_us && strstr(basename(library->dlpi_name), "pyxis");
 }
 
 /* Return the path by which Slurm can execute cw-task, or NULL. Another plugin may have entered a container. */
@@ -324,20 +330,36 @@ static char *wrapper_path(const char *path)
 	return program >= 0 && asprintf(&by_descriptor, "/proc/self/fd/%d", program) > 0 ? by_descriptor : NULL;
 }
 
-int slurm_spank_task_init(spank_t spank, int argc, char **argv)
+/* Put cw-task in front of the task, if that is to be. Returns whether it is. */
+static int wrap(spank_t spank, const char *cw_task)
 {
 	char task[TEXT + 128], **words, *wrapper;
 	int count;
 
 	/* Slurm reports a missing program best. A user whom a container shows as root can't be restored. */
 	if (!wraps || spank_get_item(spank, S_JOB_ARGV, &count, &words) || !is_program(spank, words[0]) ||
-	    getuid() != number(spank, S_JOB_UID) || !(wrapper = wrapper_path(argv[0])))
+	    getuid() != number(spank, S_JOB_UID) || !(wrapper = wrapper_path(cw_task)))
 		return 0;
 	if (*image_stamp)
 		spank_setenv(spank, CW_IMAGE_VARIABLE, image_stamp, 1);
 	snprintf(task, sizeof(task), "%d %u %u %s", number(spank, S_JOB_STEPID) == SLURM_BATCH_SCRIPT,
 		 number(spank, S_TASK_GLOBAL_ID), number(spank, S_JOB_TOTAL_TASK_COUNT), words[0]);
-	if (!spank_setenv(spank, STATE "_TASK", task, 1))
-		words[0] = wrapper;
+	if (spank_setenv(spank, STATE "_TASK", task, 1))
+		return 0;
+	words[0] = wrapper;
+	return 1;
+}
+
+int slurm_spank_task_init(spank_t spank, int argc, char **argv)
+{
+	int must_fork = cw_enter_script();
+	char pid[16];
+
+	/* cw-task forks by itself. */
+	if (wrap(spank, argc ? argv[0] : "") || !must_fork)
+		return 0;
+	cw_go_on_in_child();
+	snprintf(pid, sizeof(pid), "%d", getpid());
+	spank_setenv(spank, "SLURM_TASK_PID", pid, 1);
 	return 0;
 }

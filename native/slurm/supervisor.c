@@ -141,9 +141,13 @@ static void start(void)
 	close_fd(&tether[0]);
 	close_fd(&tether[1]);
 	close_fd(&init);
+	int hides_front = !getppid() && !task->container; /* in a resumed script's pid namespace */
 	if (pipe2(started, O_CLOEXEC) || (child = fork()) < 0)
 		cw_execute(task);
 	if (!child) {
+		char *pid;
+		if (hides_front && asprintf(&pid, "%d", getpid()) > 0)
+			setenv("SLURM_TASK_PID", pid, 1);
 		setsid();
 		cw_execute(task);
 	}

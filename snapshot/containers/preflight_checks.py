@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.kernel.namespaces import in_namespace
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.runtimes import bundles
-from cw_snapshot.snapshot.runtimes.container import Container
+from cw_snapshot.snapshot.runtimes.container import SLURM, Container
 
 PTRACE_CODE = "container-ptrace"
 """The finding code that refuses a container with CAP_SYS_PTRACE, which could take over criu. A privileged
@@ -93,7 +93,10 @@ def can_trace_us(pid: int) -> bool:
 def findings(container: Container, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """Yield the warnings and refusals about CAP_SYS_PTRACE and SysV IPC in a tree's container."""
     with suppress(procfs.ProcessGoneError):
-        if not container.privileged and can_trace_us(container.init):
+        # A Slurm task outside of containers has the rights of the node's other tasks, which see root's
+        # processes anyway. Only root can have put it into a pid namespace, as that of a resumed script.
+        may_gain_rights = not container.privileged and container.runtime != SLURM
+        if may_gain_rights and can_trace_us(container.init):
             yield Finding(
                 PTRACE_CODE,
                 Severity.REFUSAL,

@@ -233,6 +233,7 @@ def start_restorer(
     container: Mapping[str, Sequence[int]] | None = None,
     owner: int = 0,
     inherited: InheritedSettings | None = None,
+    has_guests: bool = False,
 ) -> tuple[LaunchedTree, CriuSession, int]:
     """Start a cw-init with criu as its child. criu waits for our restore request, and will then create the
     job's root process as another child of that cw-init.
@@ -247,12 +248,15 @@ def start_restorer(
     :param owner: the uid that gets the tree's new session keyring.
     :param inherited: the resource limits, priorities and the like that the job gets in place of this
         process's.
+    :param has_guests: whether others will start processes in the tree's pid namespace, which may outlive it.
     :returns: the pids of cw-init and criu, the session with criu, and criu's descriptor of `folder`.
     """
     root = images.tasks(folder)[0].ns_pid
     options = [*_outputs("The job", status, log), f"--root={root}", f"--last-pid={last_pid}", *_until(until)]
     if owner:
         options.append(f"--owner={owner}")
+    if has_guests:
+        options.append("--guests")
     if inherited:
         options += inherited.for_restore().options()
     variables = {**_CRIU_ENVIRONMENT, **environment}

@@ -40,7 +40,7 @@ from cw_snapshot.snapshot.preflight.machine import label_findings
 from cw_snapshot.snapshot.process import launch
 from cw_snapshot.snapshot.process.attributes import inherited
 from cw_snapshot.snapshot.process.launch import LaunchedTree
-from cw_snapshot.snapshot.runtimes import lookup
+from cw_snapshot.snapshot.runtimes import lookup, slurm_tasks
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import MetadataParts, TreeContainerJson, TreeMetadata
@@ -202,6 +202,8 @@ class ContainerTarget(RestoreTarget):
             self.container = container
             self.placeholder = into
             self.root = root_of(into.pid, container)
+            self._has_guests = slurm_tasks.job_of_script(into.pid) is not None
+            """Whether Slurm's tasks will join the tree's pid namespace (native/slurm/script_namespace.h)."""
 
     @contextmanager
     def _step(self, what: str) -> Iterator[None]:
@@ -342,7 +344,7 @@ class ContainerTarget(RestoreTarget):
             options |= {"owner": self._rights.uid, "inherited": inherited.of_process(self._into.pid)}
         with self._descriptors() as descriptors:
             launched, session, images_fd = launch.start_restorer(
-                criu, folder, **options, container=descriptors
+                criu, folder, **options, container=descriptors, has_guests=self._has_guests
             )
         try:
             # criu opens and creates files as root, by names that the container can change.
@@ -374,7 +376,9 @@ class ContainerTarget(RestoreTarget):
                 raise PlaceholderUnusableError(
                     pid=self._into.pid, why="criu has another security label than the container"
                 )
-            cgroups.join(self._into.pid, (launched.init, criu_pid))
+            # Slurm kills all in a script's cgroup when that ends, but gives its steps time. They would die
+            # with cw-init.
+            cgroups.join(self._into.pid, (criu_pid,) if self._has_guests else (launched.init, criu_pid))
         session.answer(True)
 
     def after_rebuild(self, init: int, root: int) -> None:

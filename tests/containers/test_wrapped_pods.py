@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
+from functools import partial
 
 import pytest
 
@@ -175,3 +177,24 @@ def test_a_handlers_checkpoint_is_named_in_the_log_and_outlives_the_job(node):
     successor.remove()
     eventually("it is back", (node.data / "out/checkpoint-1").exists)
     eventually("nothing of ours is left", lambda: not list(node.data.rglob(".cw-set-aside-*")))
+
+
+def test_a_budget_of_wall_clock_time_begins_anew_in_all_pods(node):
+    job = node.job(2, ["python3", "/jobs/time_budget.py", "--exit-duration-in-mins", "30"])
+    _, survivor = node.start("first", job, 0)
+    pod, evicted = node.start("second", job, 1)
+    node.wait_for_adoption()
+    assert node.evict(pod, evicted) == 143, evicted.logs()
+    replaced_at = time.time()
+    _, successor = node.start("third", job, 1)
+
+    def steps(*boxes) -> list[tuple[str, str, str]]:
+        return re.findall(r"(?m)^budget (\w+) (\S+) (\S+)\n", "\n".join(box.logs() for box in boxes))
+
+    def has_new_budget(*boxes) -> bool:
+        _, used, now = steps(*boxes)[-1]
+        return float(now) - float(used) > replaced_at
+
+    for boxes in ((survivor,), (evicted, successor)):
+        eventually("its budget has begun anew", partial(has_new_budget, *boxes))
+        assert len({run for run, _, _ in steps(*boxes)}) == 1, "it has started from the top"

@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
 from cw_snapshot.coordinator.node.phases.file_scope import restart_setting
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
+from cw_snapshot.coordinator.node.phases.restoring import new_attempt
 from cw_snapshot.coordinator.node.phases.restoring.addresses import (
     check_translation,
     network_of,
@@ -123,6 +124,7 @@ class RestoreParticipant(Participant):
         self._container_limits = ContainerLimits(request.into.pid) if request.into else None
         self._later = LaterEntries(request)
         self._touched = TouchedFiles(request.into, request.tree)
+        self._start_without_us = new_attempt.start_without_us(request.into, self._record.get("labels", {}))
         self._nft_table = old_addresses.table_name(request.job)
         self.pause_limit = context.settings.pause_limit.total_seconds()
 
@@ -290,8 +292,10 @@ class RestoreParticipant(Participant):
             tree_restore.reset(external_by_tree[0])
         else:
             tree_restore.reset(self._record["outside"])
+        assert tree_restore.launched is not None
+        if self._request.into:
+            new_attempt.invite_steps(self._request.into, tree_restore.launched)
         if self._lease_input:
-            assert tree_restore.launched is not None
             self._lease_guard = LeaseGuardProcess(
                 self._lease_input["lease"],
                 self._lease_input["node"],
@@ -312,6 +316,8 @@ class RestoreParticipant(Participant):
             result = self._streams.write_pages(tree_restore)
         unlocked.result()
         tree_restore.fill()
+        if self._start_without_us:
+            tree_restore.renew_time_budget(self._start_without_us)
 
         # The later checkpoints are set aside as late as possible, but before any tree runs.
         # The coordinator asks for that by sending `other_jobs`, whose folders must be left alone.

@@ -225,9 +225,7 @@ def _record(task: WrappedTask, question: AdoptTasksQuestion, settings: Settings)
     key = process_key(task["pid"], task["starttime"])
     if store.knows(job) and store.find(job).record.standby == key:
         return
-    root = _root_of(task)
-    if "container" in task:  # Apptainer may have made a pid namespace
-        root = procfs.ns_pid(root)
+    root = procfs.ns_pid(_root_of(task))  # Apptainer or a resumed script may have a pid namespace
     with job_lock(store.lock_path(job), job):
         _, folder = store.next_incarnation(job)
         record = new_record(

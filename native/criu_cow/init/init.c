@@ -343,7 +343,7 @@ static _Noreturn void run_init(const struct options *o)
 	int status = reap_until_exit(o, command, signalfd(-1, &watched, SFD_CLOEXEC));
 	cw_log_copy(o); /* whoever sees the status finds the root's last line */
 	report_end(o, status);
-	cw_kill_all();
+	cw_kill_all(o->has_guests);
 	cw_log_copy(o);
 	_exit(0);
 }

@@ -89,7 +89,7 @@ struct options cw_init_options(int argc, char **argv)
 		{ "until", required_argument, NULL, 'U' }, { "stdin", required_argument, NULL, 'i' },
 		{ "mounts", required_argument, NULL, 'm' }, { "join", required_argument, NULL, 'j' },
 		{ "stdio", required_argument, NULL, 'S' }, { "placeholder", required_argument, NULL, 'p' },
-		{ "tether", required_argument, NULL, 't' },
+		{ "tether", required_argument, NULL, 't' }, { "guests", no_argument, NULL, 'e' },
 		{ "inherit", required_argument, NULL, 'I' }, { "owner", required_argument, NULL, 'O' },
 		{ "reserve", required_argument, NULL, 'v' }, { "large-logs", required_argument, NULL, 'B' },
 		{ NULL, 0, NULL, 0 },
@@ -126,6 +126,7 @@ struct options cw_init_options(int argc, char **argv)
 		case 'S': parse_descriptors(o.stdio, 3, optarg); break;
 		case 'p': o.placeholder = descriptor(optarg); break;
 		case 't': o.tether = descriptor(optarg); break;
+		case 'e': o.has_guests = 1; break;
 		default: _exit(2);
 		}
 	}

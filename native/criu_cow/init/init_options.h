@@ -38,6 +38,7 @@ struct options {
 	int stdio[3];	 /* the placeholder's */
 	int placeholder; /* a pidfd, like `until` */
 	int tether;
+	int has_guests; /* no descriptor: whether others start processes in our pid namespace (kill_all.h) */
 	char **command;
 };
 

@@ -51,8 +51,20 @@ static int is_spared(int pid, int patient, int *awake)
 	return patient;
 }
 
-/* SIGKILL every process in the namespace except shadows. Returns how many were killed. */
-static int kill_others(int patient, int *awake)
+/* A parent outside of our namespace has the pid 0. A process that loses a parent meanwhile is judged again. */
+static int is_guest(int pid)
+{
+	struct cw_stat stat;
+
+	for (; pid > 1; pid = stat.ppid)
+		if (cw_stat(pid, &stat))
+			return 1;
+	return !pid;
+}
+
+/* SIGKILL every process in the namespace except shadows. Returns how many were killed.
+ * Unless `guests` is NULL, those are spared too, and counted there. */
+static int kill_others(int patient, int *awake, int *guests)
 {
 	DIR *proc = opendir("/proc");
 	struct dirent *entry;
@@ -60,7 +72,9 @@ static int kill_others(int patient, int *awake)
 
 	while (proc && (entry = readdir(proc))) {
 		int pid = atoi(entry->d_name);
-		if (pid > 1 && !is_spared(pid, patient, awake) && !kill(pid, SIGKILL))
+		if (pid > 1 && guests && is_guest(pid))
+			++*guests;
+		else if (pid > 1 && !is_spared(pid, patient, awake) && !kill(pid, SIGKILL))
 			killed++;
 	}
 	if (proc)
@@ -76,20 +90,20 @@ static int64_t now_ms(void)
 	return now.tv_sec * 1000 + now.tv_nsec / (1000 * 1000);
 }
 
-void cw_kill_all(void)
+void cw_kill_all(int has_guests)
 {
 	sigset_t child;
 
 	sigemptyset(&child);
 	sigaddset(&child, SIGCHLD);
 	for (int64_t patience = PATIENCE, tick = now_ms() / POLL_MS;;) {
-		int awake = 0, killed = kill_others(patience > 0, &awake);
+		int awake = 0, guests = 0, killed = kill_others(patience > 0, &awake, has_guests ? &guests : NULL);
 		struct timespec pause = { .tv_nsec = (killed ? 1 : POLL_MS) * 1000 * 1000 };
 		pid_t reaped;
 
 		while ((reaped = waitpid(-1, NULL, WNOHANG | __WALL)) > 0)
 			;
-		if (reaped < 0 && !killed)
+		if (reaped < 0 && !killed && !guests)
 			return;
 		sigtimedwait(&child, NULL, &pause);
 		/* Exiting children wake us early: count at most one scan per LOOK_MS. */

@@ -1,0 +1,53 @@
+"""What the restore of an unchanged job adds, because it takes the place of its scheduler's new start."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
+from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.slurm.fleet_rules import SOCKET
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.process.launch import LaunchedTree
+from cw_snapshot.snapshot.runtimes import slurm_tasks
+
+_SCRIPTS = SOCKET.parent / "scripts"
+"""Has a file for each resumed batch script, named by its job's number: `PID STARTTIME UID`, of its cw-init
+and its owner. The plugin reads it (native/slurm/script_namespace.h).
+"""
+
+
+def start_without_us(into: Placeholder | None, labels: Mapping[str, str]) -> float | None:
+    """Return when the job's command would have started anew, in seconds since 1970. Call it as the restore
+    begins. None if the job is not an unchanged one, and so may go on in its old allocation.
+    """
+    if into is None:
+        return None
+    # Slurm's time limit has been running while the task has waited for its restore.
+    if UNCHANGED_LABEL in labels:
+        uptime = float((procfs.PROC / "uptime").read_text().split()[0])
+        return runtime.time() - uptime + into.starttime / os.sysconf("SC_CLK_TCK")
+    from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL  # slow to import
+
+    # A pod that has outlived its peers waits in the process of its first start.
+    return runtime.time() if RUN_LABEL in labels else None
+
+
+def invite_steps(into: Placeholder, launched: LaunchedTree) -> None:
+    """If the tree is a batch script, have the tasks of its later steps start in its pid namespace."""
+    job = slurm_tasks.job_of_script(into.pid)
+    if job is None:
+        return
+    make_private_dir(_SCRIPTS)
+    for path in _SCRIPTS.iterdir():
+        with dropping(OSError, ValueError):  # another restore writes or removes it
+            pid, starttime, _ = map(int, path.read_text().split())
+            if not procfs.is_running(pid, starttime):
+                path.unlink()
+    (_SCRIPTS / str(job)).write_text(
+        f"{launched.init} {launched.init_starttime} {slurm_tasks.uid_of(into.pid)}\n"
+    )
