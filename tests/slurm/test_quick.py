@@ -9,10 +9,11 @@ pytestmark = [pytest.mark.root, pytest.mark.lab]
 
 @pytest.mark.quick("P15", "slurm-plugin")
 def test_preempted_jobs_go_on_and_the_others_are_listed(site):
+    # A job that ends as if by a person's signal gets no second start after its resume.
     steps = site.submit(
-        "srun echo before\nsrun -n2 python3 count.py train | cat\nsrun -n1 echo after\nexit 7", "-N1", "-n2"
+        "srun echo before\nsrun -n2 python3 count.py train | cat\nsrun -n1 echo after\nexit 130", "-N1", "-n2"
     )
-    script = site.submit("word=$RANDOM; echo $word; python3 count.py plain; echo $word; kill -SEGV $$")
+    script = site.submit("word=$RANDOM; echo $word; python3 count.py plain; echo $word; kill -USR1 $$")
     opted_out = site.submit("srun sleep 600", "--snapshot=off", "--nodelist=n3", "--gres=gpu:1")
     site.wait_counting(steps, "train1")
     site.wait_counting(script, "plain0")
@@ -25,8 +26,8 @@ def test_preempted_jobs_go_on_and_the_others_are_listed(site):
     site.wait("the status shows it", lambda: site.reasons() == expected)
     assert "2 of 4 running jobs are protected, with 0 of 1 GPUs" in site.type("cw-snapshot cluster status")
 
-    assert site.finish(steps, "train") == ("FAILED", "7:0")
-    assert site.finish(script, "plain") == ("FAILED", "0:11")
+    assert site.finish(steps, "train") == ("FAILED", "130:0")
+    assert site.finish(script, "plain") == ("FAILED", "0:10")
     for job, name in ((steps, "train0"), (steps, "train1"), (script, "plain0")):
         (numbers,) = site.runs(job, name)
         assert numbers == list(range(len(numbers)))

@@ -268,7 +268,7 @@ def test_a_resumed_task_has_slurms_cgroups_accounting_signals_and_setuid_program
     assert slurm_cgroups.can_measure(), "write +cpu +memory to /sys/fs/cgroup/cgroup.subtree_control"
     site.type(f"install -m 4755 /usr/bin/id {site.home}/id")
     (site.home / "task.sh").write_text(
-        "trap './id -u; grep -e :freezer: -e ^0:: /proc/self/cgroup; exit 9' USR1\n"
+        "trap './id -u; grep -e :freezer: -e ^0:: /proc/self/cgroup; exit 138' USR1\n"
         'python3 -c \'held = b"x" * (200 << 20); exec(open("count.py").read())\' train & wait'
     )
     job = saved(site, "srun bash task.sh")
@@ -278,7 +278,7 @@ def test_a_resumed_task_has_slurms_cgroups_accounting_signals_and_setuid_program
         > 200 << 20
     )
     site.as_user("scancel", "--signal=USR1", job)
-    assert site.finish(job) == ("FAILED", "9:0")
+    assert site.finish(job) == ("FAILED", "138:0")
     assert "\n0\n" in site.output(job) and f"/job_{job}/step_0" in site.output(job)
 
 

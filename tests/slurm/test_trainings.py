@@ -90,9 +90,9 @@ def assert_resumed(site, out, expected):
 def test_a_script(site, reference, name, event):
     program, nodes, step, script = SCRIPTS[name]
     install(site, program)
-    job = site.submit(f"{MEET}{script}\nexit 3", f"--nodes={nodes}", f"--ntasks={nodes}")
+    job = site.submit(f"{MEET}{script}\nexit 130", f"--nodes={nodes}", f"--ntasks={nodes}")
     disturb(site, event, job, step)
-    assert site.finish(job) == ("FAILED", "3:0")
+    assert site.finish(job) == ("FAILED", "130:0")  # unlike most statuses, it leads to no second start
     assert_resumed(site, "out", reference(program, nodes))
     assert site.output(job).count("evaluated") == script.count("evaluated")
     assert "cw-" not in site.output_without_file_notes(job).replace(str(site.folder), "")

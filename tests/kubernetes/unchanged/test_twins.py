@@ -100,7 +100,7 @@ def test_a_resumed_job_that_deletes_a_checkpoint_twice_costs_no_retry(site, labe
     with dead(ours.team, node) as prove:
         prove()
         assert ours.finish() == twin.finish() is not None
-    assert "repeated the work" in ours.team.events("StartedAnew")
+    assert "failed after it was resumed" in ours.team.events("StartedAnew")
 
 
 @pytest.fixture
