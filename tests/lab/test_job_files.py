@@ -60,8 +60,8 @@ except OSError: time.sleep(600)
 SAVES_SLOWLY = """
 import os, time
 print("ready", flush=True)
-while not os.path.exists("save"): time.sleep(0.02)
-os.makedirs("step-4", exist_ok=True); shard = open("step-4/" + os.environ["NODE_RANK"], "w")
+while not os.path.exists("save.log"): time.sleep(0.02)
+os.makedirs("step-4", exist_ok=True); shard = open(f"step-4/{os.environ['NODE_RANK']}.distcp", "w")
 print("saves", flush=True); time.sleep(600)
 """
 
@@ -135,7 +135,7 @@ def test_recover_checks_the_files_before_it_kills_a_survivor(cluster, lasting, h
     start(cluster, lasting, "n1,n2", sys.executable, "-c", SAVES_SLOWLY)
     wait_for(cluster, "ready", 2)
     older = has_older and cluster.take()["snapshot"]
-    (lasting / "save").touch()
+    (lasting / "save.log").touch()
     wait_for(cluster, "saves", 2)
     cluster.take()
     shutil.rmtree(lasting / "step-4")
@@ -151,7 +151,7 @@ def test_recover_checks_the_files_before_it_kills_a_survivor(cluster, lasting, h
 
 @pytest.fixture
 def lost_save(cluster, lasting):
-    start(cluster, lasting, "n1,n2", sys.executable, JOBS / "saver.py")
+    start(cluster, lasting, "n1,n2", "env", "CW_HARMLESS_FILES=save-*", sys.executable, JOBS / "saver.py")
     wait_for(cluster, "found", 2)
     cluster.take()
     (lasting / "save-0").touch()
@@ -184,11 +184,15 @@ def test_no_checkpoint_is_moved_where_a_job_on_other_nodes_works(cluster, lastin
     assert os.listdir(lasting / "out/checkpoints") == ["checkpoint_0"]
 
 
-def test_a_policy_moves_nothing_unasked_and_reports_the_failure(cluster, lasting, lost_save):
+def test_a_policy_that_only_rewinds_moves_nothing_and_reports_the_failure(cluster, lasting, lost_save):
     (lasting / "save-0").unlink()
     runner = Runner(cluster)
     events = cluster.engine.folder / "events"
-    runner.start("on_node_loss: recover", f"hooks: {{on_error: ['(cat; echo) >> {events}']}}")
+    runner.start(
+        "on_node_loss: recover",
+        "recover: {files: rewind}",
+        f"hooks: {{on_error: ['(cat; echo) >> {events}']}}",
+    )
     try:
         runner.says("watching n1, n2")
         cluster.lab.kill("n1")
@@ -204,7 +208,7 @@ def test_a_policy_moves_nothing_unasked_and_reports_the_failure(cluster, lasting
 
 @pytest.mark.slow
 def test_a_policy_takes_again_after_a_save(cluster, lasting):
-    (lasting / "save").touch()
+    (lasting / "save.log").touch()
     start(cluster, lasting, "n1", sys.executable, "-c", SAVES_SLOWLY)
     wait_for(cluster, "saves")
     runner = Runner(cluster)

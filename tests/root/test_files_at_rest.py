@@ -51,7 +51,7 @@ def test_staged_and_closed_files_come_back_and_are_read_once(engine: Engine, las
 
     engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--free-after", "0")
     engine.stop("job")
-    kept = closed.rename(lasting / "kept")
+    kept = closed.rename(engine.folder / "kept")
     staged.unlink()
     engine.restore("latest:job")
     engine.wait_lines("job", 3)

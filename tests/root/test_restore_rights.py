@@ -103,7 +103,7 @@ def test_a_socket_behind_the_users_own_link(engine: Engine, home: Path) -> None:
     engine.restore("latest:job")
     engine.stop("job")
     as_user(home, "ln -sfn ../vault tmp")
-    assert "symbolic link" in refusal(engine)
+    assert "symbolic link" in refusal(engine, "--files", "rewind")
 
 
 @pytest.mark.slow

@@ -96,6 +96,8 @@ class Engine:
             "CW_SNAPSHOT_STATE_DIR": str(self.state),
             "CW_SNAPSHOT_REPOSITORY": str(self.repository),
             "OMP_NUM_THREADS": "1",
+            # A job works here by default, beside our state and the test's keys, faults and stand-ins.
+            "CW_HARMLESS_FILES": f"{folder.resolve()}/*",
         }
         self._others: list[subprocess.Popen[bytes]] = []
         self._shared_memory: set[Path] = set()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.changes import footprint
 from cw_snapshot.snapshot.files.changes.comparison import FootprintComparison
+from cw_snapshot.snapshot.files.changes.harmless import HarmlessFiles
 from cw_snapshot.snapshot.files.changes.rule import FileChange, JobGap, TreeFileChanges, no_changes
 from cw_snapshot.snapshot.files.descriptors import needs
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
@@ -47,36 +48,49 @@ def tree_changes(
     recorded = metadata.get(footprint.KEY)
     harmless = footprint.harmless_files(recorded)
     report = no_changes()
-    report["put_back"] = [
-        decision.record.path
-        for decision in decisions
-        if decision.act in (FileAction.REWIND, FileAction.REWRITE)
-        and not (decision.is_log or decision.record.volatile or harmless.has_file(decision.record.path))
-    ]
+    report["put_back"] = _put_back(decisions, harmless)
     if recorded is None:
         return report
 
     comparison = FootprintComparison(recorded, access.root, setting.gap, setting.nodes, setting.logs)
     held = {decision.record.path for decision in decisions if decision.record.id}
-    written = {
-        decision.record.path: decision.inode
-        for decision in decisions
-        if decision.record.id and decision.record.writable
-    }
+    compared = _compared(decisions)
     recreated = {decision.record.path for decision in decisions if decision.creates}
     changes: list[FileChange] = [
         {**change, "in_queue": change["in_queue"] and change["path"] not in held}
         for change in access.call(comparison.run)
-        if not any(change["path"] in paths for paths in (written, recreated, supplied))
+        if not any(change["path"] in paths for paths in (compared, recreated, supplied))
     ]
     locks = (lock.path for lock in needs.from_metadata(metadata).locks if lock.write)
     return {
         **report,
         "changes": _limited(changes),
-        "handled": {path: inode for path, inode in written.items() if not path.startswith("/dev/")},
+        "handled": compared,
         "places": [*recorded["places"], *recorded["perhaps"]],
         "named": recorded["named"],
         "lock": next((path for path in locks if not harmless.has_file(path)), ""),
+    }
+
+
+def _put_back(decisions: Sequence[FileDecision], harmless: HarmlessFiles) -> list[str]:
+    return [
+        decision.record.path
+        for decision in decisions
+        if decision.act in (FileAction.REWIND, FileAction.REWRITE)
+        and not (decision.is_log or decision.record.volatile or harmless.has_file(decision.record.path))
+    ]
+
+
+def _compared(decisions: Sequence[FileDecision]) -> dict[str, int]:
+    """Return the inode of each open file that will be as the job had it. Libraries and shared memory are in
+    no footprint, and would only lengthen the report.
+    """
+    return {
+        decision.record.path: decision.inode
+        for decision in decisions
+        if decision.record.id
+        and (decision.record.writable or decision.act is FileAction.USE)
+        and not (decision.record.build_id or decision.record.path.startswith("/dev/"))
     }
 
 

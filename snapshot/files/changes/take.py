@@ -76,6 +76,7 @@ class TakenFootprint:
         self._local_devices = devices_below(self._root, NODE_LOCAL)
         self._before_pause = WalkedFolders()
         self._stopped_ns: int | None = None
+        self._tmpdir = ""
         self.last_write: tuple[str, float] | None = None
         """After :meth:`record`: the closed file that was written last since the job began, and when, in
         seconds since 1970. If the job goes on writing such files, it can't resume after a node's death.
@@ -121,9 +122,13 @@ class TakenFootprint:
         }
 
     def _is_skipped(self, path: str) -> bool:
-        return any(is_within(path, folder) for folder in self._scope.skipped) or self._is_stored(path)
+        is_ours = any(is_within(path, folder) for folder in self._scope.skipped)
+        return is_ours or path == self._tmpdir or self._is_stored(path)
 
     def _walk(self, job: JobPaths) -> tuple[FootprintTops, WalkedFolders]:
+        # As in /tmp, any program may write in a TMPDIR. The job's own entries there are stored.
+        tmpdir = os.path.normpath(job.variables.get("TMPDIR", "/"))
+        self._tmpdir = "" if tmpdir in job.working else tmpdir
         devices = self._local_devices if self._scope.only_local else None
         tops = find_tops(job, self._root, self._began, self._is_skipped, devices)
         walk = FolderWalk(self._root, tops.harmless, self._began_ns, self._is_skipped, devices)

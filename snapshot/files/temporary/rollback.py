@@ -77,6 +77,8 @@ class TemporaryRollback:
         if now.st_uid != record.uid or now.st_ctime <= self._terms.snapshot_at:
             refusal = self._refusal(record, "another program's file has the name of this temporary file")
             return refusal if self._terms.policy is FilePolicy.CHECK else None
+        if now.st_ctime > self._terms.ended_at and self._terms.policy is FilePolicy.REWIND:
+            return None
         why = self._why_not_jobs(ListedEntry(record.path, now))
         if why:
             return self._refusal(record, f"the temporary file has changed{why}")

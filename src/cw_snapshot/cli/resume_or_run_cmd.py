@@ -86,6 +86,7 @@ _FINAL_OUTPUT_SECONDS = 5.0
     "--files",
     "files",
     type=FilesOption(),
+    default="check",
     help="Override the check of the files that have changed since the snapshot, as in `restore`.",
 )
 @click.option(
@@ -105,7 +106,7 @@ def resume_or_run_command(
     context: CommandContext,
     request: StartRequest,
     nodes: list[str] | None,
-    files: tuple[FilePolicy, Path | None] | None,
+    files: tuple[FilePolicy, Path | None],
     strict: bool,
     on_signal: str | None,
     grace: str | None,
@@ -164,8 +165,7 @@ def resume_or_run_command(
         asks_caches=asks_caches,
         strict=strict,
     )
-    policy, folder = files or (FilePolicy.CHECK, None)
-    resumption = resume_job(ResumeOrder(request.job, source, policy, folder), restore, context.settings)
+    resumption = resume_job(ResumeOrder(request.job, source, *files), restore, context.settings)
     if resumption.snapshot is None:
         defer_until_supervised()
         print_start_notes(request, on_nodes=nodes is not None)
