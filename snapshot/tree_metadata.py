@@ -408,6 +408,8 @@ class ListedFolderJson(TypedDict):
     path: _Path
     entries: Annotated[str, matching(r"(?:[^/\0]+/-?\d{1,20}/-?\d{1,30}/)*+")]
     """What is not harmless in it, as `footprint.pack` writes it."""
+    backdated: NotRequired[list[Annotated[str, matching(r"[^/\0]{1,255}")]]]
+    """The names of those entries for which `RecordedEntry.is_backdated` holds."""
     identity: NotRequired[_Text]
     """Only on a node's own disk: see `FolderListing.identity`."""
     data_sets: NotRequired[dict[str, _Text]]

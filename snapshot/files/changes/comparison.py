@@ -98,7 +98,7 @@ class FootprintComparison:
         parent = self._compared.get(dirname(path), _ComparedFolder())
         if parent.is_harmless:
             return parent
-        entries = footprint.unpack(recorded["entries"])
+        entries = footprint.unpack(recorded["entries"], recorded.get("backdated", ()))
         data_sets = recorded.get("data_sets", {})
         try:
             self._check_time()
@@ -172,7 +172,7 @@ class FootprintComparison:
         entry = now.entries[name]
         digests = self._recorded["digests"].get(path, "").split()
         # The times of some file systems are too coarse to show each change, so a digest is always checked.
-        if not digests and old == (entry.st_size, entry.st_mtime_ns):
+        if not digests and (old.size, old.mtime_ns) == (entry.st_size, entry.st_mtime_ns):
             return True
         if harmless.is_pointer(folder_path, name, now.names):
             return True

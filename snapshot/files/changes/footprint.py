@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cw_snapshot.snapshot.files.changes.harmless import HarmlessFiles
@@ -26,20 +26,23 @@ UNKNOWN_TIME = -1
 class RecordedEntry(NamedTuple):
     size: int
     mtime_ns: int
+    is_backdated: bool = False
+    """Whether it has changed since the job began, although its mtime is older, as after `tar x` or `mv`."""
 
-    def was_written_since(self, moment_ns: int) -> bool:
-        return self.mtime_ns >= moment_ns or self.mtime_ns == UNKNOWN_TIME
+    def was_written_since(self, began_ns: int) -> bool:
+        return self.mtime_ns >= began_ns or self.mtime_ns == UNKNOWN_TIME or self.is_backdated
 
 
 def pack(entries: Mapping[str, RecordedEntry]) -> str:
     """Return a folder's entries as `NAME/SIZE/MTIME/` for each. One text is quick to parse and to check."""
-    return "".join(f"{name}/{size}/{mtime_ns}/" for name, (size, mtime_ns) in entries.items())
+    return "".join(f"{name}/{size}/{mtime_ns}/" for name, (size, mtime_ns, _) in entries.items())
 
 
-def unpack(text: str) -> dict[str, RecordedEntry]:
+def unpack(text: str, backdated: Iterable[str] = ()) -> dict[str, RecordedEntry]:
     fields = text.split("/")
     entries = map(RecordedEntry, map(int, fields[1::3]), map(int, fields[2::3]))
-    return dict(zip(fields[:-1:3], entries, strict=True))
+    by_name = dict(zip(fields[:-1:3], entries, strict=True))
+    return by_name | {name: by_name[name]._replace(is_backdated=True) for name in by_name.keys() & backdated}
 
 
 def harmless_files(footprint: FootprintJson | None) -> HarmlessFiles:

@@ -155,7 +155,8 @@ class TakenFootprint:
             if not stat.S_ISDIR(entry.st_mode):
                 is_new = entry.st_ctime_ns >= self._began_ns  # an older file is no temporary one of the job
                 is_skipped = is_new and self._is_skipped(f"{path}/{name}")
-                entries[name] = RecordedEntry(SKIPPED if is_skipped else entry.st_size, mtime_ns)
+                is_backdated = is_new and entry.st_mtime_ns < self._began_ns
+                entries[name] = RecordedEntry(SKIPPED if is_skipped else entry.st_size, mtime_ns, is_backdated)
                 continue
             subfolder = f"{path}/{name}"
             if subfolder in walked.harmless:
@@ -176,6 +177,9 @@ class TakenFootprint:
         self, path: str, folder: FolderListing, entries: dict[str, RecordedEntry], walked: WalkedFolders
     ) -> ListedFolderJson:
         document: ListedFolderJson = {"path": path, "entries": footprint.pack(entries)}
+        backdated = [name for name, entry in entries.items() if entry.is_backdated]
+        if backdated:
+            document["backdated"] = backdated
         if folder.stat.st_dev in self._local_devices:
             document["identity"] = folder.identity
         if folder.data_sets:
