@@ -8,7 +8,7 @@ from posixpath import basename, dirname, join
 
 from cw_snapshot.snapshot.files.records import FileRecord
 
-_SQLITE_COMPANIONS = ("-wal", "-shm", "-journal")
+SQLITE_COMPANIONS = ("-wal", "-shm", "-journal")
 _COMMON_NAME = re.compile(r"\.(db|sqlite3?|duckdb|mdb|wal)$|/MANIFEST-\d+$")
 """Matches file names that suggest a database, such as `*.db`, but that other files may have too. So a match
 counts only if the job has also locked a file in that folder, as a database of several files does.
@@ -56,10 +56,10 @@ def has_companion(path: str, paths: Collection[str], locked: Collection[str]) ->
     if the job has the database's journal open or has locked its table of readers (`-shm`, `lock.mdb`), or if
     `path` is the journal of a database that the job has open.
     """
-    is_journal_of_open_database = path.endswith(_SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths
+    is_journal_of_open_database = path.endswith(SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths
     if is_journal_of_open_database:
         return True
-    has_open_journal = any(path + suffix in paths for suffix in _SQLITE_COMPANIONS)
+    has_open_journal = any(path + suffix in paths for suffix in SQLITE_COMPANIONS)
     return has_open_journal or any(table in locked for table in _lock_tables(path))
 
 

@@ -19,6 +19,7 @@ from itertools import chain, count
 from pathlib import Path
 from posixpath import basename, dirname
 
+from cw_snapshot.snapshot.files.databases import SQLITE_COMPANIONS
 from cw_snapshot.snapshot.files.records import FileRecord, is_within
 from cw_snapshot.snapshot.files.restore.other_users import user_of
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
@@ -27,7 +28,7 @@ from cw_snapshot.snapshot.files.temporary.listing import FolderReader, ListedEnt
 from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.kernel.access.trusted_paths import lstat_path, open_path
 from cw_snapshot.snapshot.reasons import with_advice
 
 MOST_NAMES = 100_000
@@ -106,6 +107,12 @@ class TemporaryRollback:
                 refused[entry.path] = f"it was made after the snapshot{why}"
             else:
                 self._moves[entry.path] = entry.stat.st_ino
+        for entry in self._later_journals(known):
+            why = self._why_not_jobs(entry)
+            if why:
+                refused[entry.path] = f"it was made after the snapshot{why}"
+            else:
+                self._moves[entry.path] = entry.stat.st_ino
         if self._terms.policy is FilePolicy.CHECK:
             refused |= dict.fromkeys(reader.unfinished, "the folder could not be searched to its end")
         return [self._refusal(FileRecord(0, path, 0, 0, 0, 0), why) for path, why in refused.items()]
@@ -129,6 +136,19 @@ class TemporaryRollback:
                     yield entry
                 elif is_folder and entry.stat.st_ctime <= self._terms.snapshot_at:
                     pending.append(entry.path)
+
+    def _later_journals(self, known: Collection[str]) -> Iterator[ListedEntry]:
+        """Yield what SQLite has left beside a database that lies directly in a shared folder, such as /tmp.
+        It would replay that into the database.
+        """
+        databases = (path for path in self._own if path in known and self.covers(path))
+        for path in (database + suffix for database in databases for suffix in SQLITE_COMPANIONS):
+            if path in known or self._top_of(path):
+                continue
+            with suppress(OSError):  # there is none
+                now = lstat_path(path, self._root)
+                if now.st_uid in self._uids and now.st_ctime > self._terms.snapshot_at:
+                    yield ListedEntry(path, now)
 
     def _why_not_jobs(self, entry: ListedEntry) -> str:
         """Return a clause that says why an entry may not be moved; "" if it may."""
@@ -181,7 +201,7 @@ class TemporaryRollback:
         """Return the hidden folder for an entry, and its path there. It is outside the job's own folder,
         unless that is a TMPDIR whose parent is closed to the user, or is another file system.
         """
-        top = self._top_of(path)
+        top = self._top_of(path) or path
         with open_path(dirname(top), self._root) as parent, open_path(dirname(path), self._root) as folder:
             fits = parent.stat.st_dev == folder.stat.st_dev and os.access(
                 parent.path, os.W_OK, effective_ids=True
