@@ -279,6 +279,8 @@ class TakenFiles:
         """
         self._stopped_at = time.time()
         self.temporary.start_listing()
+        if self.footprint:
+            self.footprint.start_listing_in_pause()
         if self._container_writes:
             self._container_writes.start_final_scan()
 

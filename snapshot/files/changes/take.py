@@ -1,8 +1,8 @@
 """Records a job's footprint: the entries of the folders in which it may write, as they were in the pause.
 
-Nothing is listed in the pause. The folders are listed right after it, and what has changed again by then is
-recorded as unknown, so that a restore counts it as changed. Only a deletion would leave no trace, so a job
-that goes on is also listed before the pause.
+The pause waits for no listing. The folders are listed right after it, and what has changed again by then is
+recorded as unknown, so that a restore counts it as changed. Only a deletion would leave no trace. So a job
+that goes on is also listed before the pause, and its busiest folders again beside criu's dump.
 """
 
 from __future__ import annotations
@@ -12,12 +12,15 @@ import os
 import stat
 import time
 from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from posixpath import basename, dirname
 from typing import TYPE_CHECKING
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.changes import footprint, harmless, listing
 from cw_snapshot.snapshot.files.changes.footprint import FOLDER, SKIPPED, UNKNOWN_TIME, RecordedEntry
@@ -43,6 +46,9 @@ _DIGEST_SECONDS = 3
 _MOST_SEARCHED_NAMES = 256
 _SEARCH_BYTES = 2 << 30
 _MOST_UNFINISHED = 64
+_MOST_FOLDERS_IN_PAUSE = 16
+_MOST_NAMES_IN_PAUSE = 2_000
+"""Of each folder. Listing so many takes about 1 ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +81,8 @@ class TakenFootprint:
         self._is_stored = is_stored
         self._local_devices = devices_below(self._root, NODE_LOCAL)
         self._before_pause = WalkedFolders()
+        self.listed_in_pause: Future[dict[str, list[str]]] | None = None
+        """The names in some folders, by their paths."""
         self._stopped_ns: int | None = None
         self._tmpdir = ""
         self.last_write: tuple[str, float] | None = None
@@ -85,6 +93,24 @@ class TakenFootprint:
     def list_before_pause(self, job: JobPaths) -> None:
         """Call it if the job will go on."""
         _, self._before_pause = self._access.call(partial(self._walk, job))
+
+    def start_listing_in_pause(self) -> None:
+        """Look for new names in the background. The job may delete such a file before :meth:`record`."""
+        if self._before_pause.listed:
+            self.listed_in_pause = in_daemon_thread(
+                partial(self._access.call, self._names_in_busiest_folders)
+            )
+
+    def _names_in_busiest_folders(self) -> dict[str, list[str]]:
+        listed = self._before_pause.listed
+        busiest = heapq.nlargest(
+            _MOST_FOLDERS_IN_PAUSE, listed, key=lambda path: listed[path].stat.st_ctime_ns
+        )
+        names = {}
+        for path in busiest:
+            with suppress(OSError), open_path(path, self._root) as folder, os.scandir(folder.path) as entries:
+                names[path] = [entry.name for entry in islice(entries, _MOST_NAMES_IN_PAUSE)]
+        return names
 
     def record(
         self, job: JobPaths, pids: Collection[int], stopped_at: float | None, *, may_write_later: bool
@@ -99,7 +125,7 @@ class TakenFootprint:
         tops, walked = self._access.call(partial(self._walk, job))
         listings = walked.single | walked.listed
         entries = self._access.call(
-            lambda: {path: self._entries(path, folder, walked) for path, folder in listings.items()}
+            lambda: {path: self._entries(path, folder, walked, tops) for path, folder in listings.items()}
         )
         self._note_last_write(entries, listings, job)
         places, perhaps = self._places(tops, walked, entries, pids)
@@ -147,7 +173,9 @@ class TakenFootprint:
             return (birth_time(folder) or 0) * SECOND > (self._stopped_ns or 0)
         return False
 
-    def _entries(self, path: str, folder: FolderListing, walked: WalkedFolders) -> dict[str, RecordedEntry]:
+    def _entries(
+        self, path: str, folder: FolderListing, walked: WalkedFolders, tops: FootprintTops
+    ) -> dict[str, RecordedEntry]:
         """Return the entries that a folder had in the pause, as far as they are known."""
         entries = {}
         for name, entry in folder.entries.items():
@@ -156,7 +184,9 @@ class TakenFootprint:
                 is_new = entry.st_ctime_ns >= self._began_ns  # an older file is no temporary one of the job
                 is_skipped = is_new and self._is_skipped(f"{path}/{name}")
                 is_backdated = is_new and entry.st_mtime_ns < self._began_ns
-                entries[name] = RecordedEntry(SKIPPED if is_skipped else entry.st_size, mtime_ns, is_backdated)
+                entries[name] = RecordedEntry(
+                    SKIPPED if is_skipped else entry.st_size, mtime_ns, is_backdated
+                )
                 continue
             subfolder = f"{path}/{name}"
             if subfolder in walked.harmless:
@@ -165,13 +195,29 @@ class TakenFootprint:
                 entries[name] = RecordedEntry(SKIPPED, 0)
             elif mtime_ns != UNKNOWN_TIME or not self._was_made_later(subfolder):
                 entries[name] = RecordedEntry(FOLDER, mtime_ns)
-        earlier = self._before_pause.listed.get(path) or self._before_pause.single.get(path)
-        if earlier and self._is_later(folder.stat):
-            for name in earlier.entries.keys() - folder.entries.keys():
-                subfolder = f"{path}/{name}"
-                if subfolder not in self._before_pause.harmless and not self._is_skipped(subfolder):
-                    entries[name] = RecordedEntry(0, UNKNOWN_TIME)
+        if self._is_later(folder.stat):
+            entries |= dict.fromkeys(self._deleted_names(path, folder, tops), RecordedEntry(0, UNKNOWN_TIME))
         return entries
+
+    def _deleted_names(self, path: str, folder: FolderListing, tops: FootprintTops) -> list[str]:
+        """Return the names that a folder has lost since the pause, or shortly before."""
+        earlier = self._before_pause.listed.get(path) or self._before_pause.single.get(path)
+        if earlier is None:
+            return []
+        in_pause = self.listed_in_pause.result().get(path, ()) if self.listed_in_pause else ()
+        # Nothing shows any more whether these were files or folders.
+        short_lived = set(in_pause).difference(earlier.names, folder.names)
+        names = earlier.entries.keys() - folder.entries.keys()
+        names |= {
+            name
+            for name in short_lived
+            if not any(tops.harmless.has_entry(path, name, is_folder=kind) for kind in (False, True))
+        }
+        return [
+            name
+            for name in names
+            if f"{path}/{name}" not in self._before_pause.harmless and not self._is_skipped(f"{path}/{name}")
+        ]
 
     def _folder_json(
         self, path: str, folder: FolderListing, entries: dict[str, RecordedEntry], walked: WalkedFolders
