@@ -65,11 +65,16 @@ int destroying(ibv_context* context, const char* call, Fields fields, Destroy de
   return log(device, call, strikes(device, K_fail_destroy) ? EIO : destroy(device), fields);
 }
 
+// Not EFD_SEMAPHORE: the real descriptor is none, and a semaphore is an obstacle to a migration.
+void count_down(int fd) {
+  eventfd_t count = 0;
+  if (eventfd_read(fd, &count) == 0 && count > 1) eventfd_write(fd, count - 1);
+}
+
 void forget_events(ibv_context* context, void* object) {
   auto& events = own(context)->events;
   for (auto at = events.begin(); at != events.end();) {
-    eventfd_t one;
-    if (at->element.qp == object) at = events.erase(at), eventfd_read(context->async_fd, &one);
+    if (at->element.qp == object) at = events.erase(at), count_down(context->async_fd);
     else ++at;
   }
 }
@@ -396,7 +401,7 @@ ibv_context* ibv_open_device(ibv_device* verbs) {
     context->seen.push_back({raised(port, K_down), raised(port, K_gid_changes), knob(port, K_down) != 0});
   context->sz = sizeof(verbs_context), context->query_port = query_port;
   ibv_context& out = context->context;
-  out.device = device, out.cmd_fd = fd, out.async_fd = eventfd(0, EFD_CLOEXEC | EFD_SEMAPHORE);
+  out.device = device, out.cmd_fd = fd, out.async_fd = eventfd(0, EFD_CLOEXEC);
   out.num_comp_vectors = 1, out.abi_compat = __VERBS_ABI_IS_EXTENDED;
   out.ops.post_send = post_send, out.ops.post_recv = post_recv, out.ops.poll_cq = poll_cq;
   self.contexts.insert(context);
@@ -467,8 +472,7 @@ int ibv_get_async_event(ibv_context* context, ibv_async_event* event) {
       Lock lock(self.mutex);
       auto& events = own(context)->events;
       if (!events.empty()) {
-        eventfd_t one;
-        eventfd_read(context->async_fd, &one);
+        count_down(context->async_fd);
         *event = events.front();
         events.pop_front();
         if (is_about_qp(event)) static_cast<Qp*>(event->element.qp)->unacked_events++;

@@ -13,8 +13,8 @@ from tests.support.engine import eventually, whole_lines
 from tests.support.routes.table import Feature, Route, features_of
 
 _JOB = Path(__file__).parents[1] / "jobs/route.py"
-VARIABLES = {"CWSNAP_HIDE_GAP": "jvm", "CW_HARMLESS_FILES": "steps:signalled:keep:last.new"}
-"""The trial counts the steps that are repeated, so it allows that."""
+VARIABLES = {"CWSNAP_HIDE_GAP": "jvm", "CW_HARMLESS_FILES": "*"}
+"""The trial counts the steps that are repeated, and sees which deleted files come back. So it allows both."""
 
 
 class RoutedJob(ABC):
