@@ -59,6 +59,8 @@ class Demo:
             "CW_SNAPSHOT_KEY_FILE": str(folder / "repository.key"),
             "CW_SNAPSHOT_CLUSTER": str(labs.FOLDER / self.lab / "cluster.json"),
             "OMP_NUM_THREADS": "1",
+            # We compare the losses of the steps that are repeated, so no restore may cut their files back.
+            "CW_HARMLESS_FILES": "*",
         }
         # scripts/setup installs packages uncompiled. Without a cache, each process would compile them again.
         self.environment.pop("PYTHONDONTWRITEBYTECODE", None)

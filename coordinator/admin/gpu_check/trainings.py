@@ -95,6 +95,7 @@ class Trainings:
         self._environment = {
             "NCCL_DEBUG": "INFO",
             **inherited,
+            "CW_HARMLESS_FILES": "*",  # the check repeats steps on purpose, and is not about files
             "CW_SNAPSHOT_CONFIG": str(folder / "config.yaml"),
             "CW_SNAPSHOT_GPU_FEATURES": "none",  # a verdict that is stored already must not change the steps
             "CW_SNAPSHOT_STATE_DIR": str(folder / "state"),
