@@ -40,6 +40,8 @@ class StepSurvey:
     """Why the step can't be snapshotted and resumed, if a node has found a reason."""
     other_versions: dict[str, str] = field(default_factory=dict)
     """Those of the `silent` nodes that are up, and refuse our version. Each has its own version."""
+    logs: dict[str, int] = field(default_factory=dict)
+    """As `StepOnNode.logs`."""
 
     @property
     def why_silent(self) -> str:
@@ -127,6 +129,7 @@ def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]
             elif name in answer["steps"]:
                 step_on_node = answer["steps"][name]
                 survey.placed += [(node, task) for task in step_on_node["tasks"]]
+                survey.logs |= step_on_node["logs"]
                 if step_on_node["reason"] == "no-agent":
                     survey.silent.append(node)
                 elif step_on_node["reason"]:

@@ -100,12 +100,16 @@ class RestoreRequest:
     """A time by which the job had ended, in seconds since 1970, if the caller knows one. Otherwise the job's
     record says, unless `replaces` is set.
     """
+    queued_at: float = 0
+    """A time by which the job's script had ended too, if that may outlast the job. What changes before then
+    is not excused as its owner's edit.
+    """
     restarted_at: float | None = None
     """When a scheduler first started the job's script or init containers again after that end; None if none
     has. What changes from then on is not excused as its owner's edit.
     """
     logs: Sequence[str] = ()
-    """The files to which the scheduler writes the job's output."""
+    """The files to which the scheduler writes the job's output, as for `harmless.is_listed`."""
     other_jobs: Mapping[str, JobFolders] = field(default_factory=dict)
     """The owner's other jobs that only the scheduler knows, by their ids."""
     keeps_checkpoints: bool = False

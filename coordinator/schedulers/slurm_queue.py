@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shutil
@@ -79,7 +80,9 @@ class SqueueJob:
     preempted: int
     gpus: int
     queued: int = 0
-    """When it was submitted, or last requeued."""
+    """When it was submitted, or when its nodes had ended it after its last requeue (batch_requeue_fini of
+    slurmctld/job_mgr.c).
+    """
     origin: str = ""
     """The host and the session from which it was submitted. Unlike any of its times, that outlasts a requeue,
     and so tells it from most other jobs that have had its number.
@@ -104,6 +107,16 @@ class SqueueJob:
     def labels(self) -> dict[str, str]:
         facts = {"slurm.partition": self.partition, "slurm.account": self.account, "slurm.user": self.user}
         return {JOB_LABEL: self.name} | {label: value for label, value in facts.items() if value}
+
+
+@dataclass(frozen=True, slots=True)
+class JobPlace:
+    """Where a job has started to work."""
+
+    number: int
+    folder: str
+    ran_until: float
+    """In seconds since 1970: infinity if it runs, and 0 if it never has."""
 
 
 def is_configured() -> bool:
@@ -199,6 +212,18 @@ def preempted_jobs() -> set[int]:
     """Return the jobs that have had the notice of a preemption, also those that have ended since."""
     listed = rows(("JobID", "PreemptTime"), "--array", "--states=all")
     return {_number(job) for job, preempted_at in listed if _number(preempted_at)}
+
+
+def places_of(uid: int) -> list[JobPlace]:
+    """Return those of all jobs of a user that Slurm remembers."""
+    fields = ("JobID", "WorkDir", "State", "NodeList", "RestartCnt", "SubmitTime", "EndTime")
+    places = []
+    for job, folder, state, nodes, restarts, queued, ended in rows(fields, f"--user={uid}", "--states=all"):
+        ran_until = _number(queued) if _number(restarts) else 0.0
+        if nodes:
+            ran_until = _number(ended) if state in _ENDED else math.inf
+        places.append(JobPlace(_number(job), folder, ran_until))
+    return places
 
 
 def has_ended(state: str | None) -> bool:

@@ -126,17 +126,12 @@ static const char *exception_in(const char *path, int separator)
 	return reason;
 }
 
-/* After a requeue the script would send srun its input again, and would empty the file with its output. */
-static const char *exception_in_streams(void)
+/* After a requeue the script would send srun its input again. */
+static const char *exception_in_input(void)
 {
-	struct stat input, output;
-	char path[TEXT] = "";
+	struct stat input;
 
-	if (!fstat(STDIN_FILENO, &input) && !S_ISCHR(input.st_mode))
-		return "input";
-	int is_emptied = !fstat(STDOUT_FILENO, &output) && S_ISREG(output.st_mode) && !(fcntl(STDOUT_FILENO, F_GETFL) & O_APPEND);
-	int is_log = readlink("/proc/self/fd/1", path, sizeof(path) - 1) > 0 && !fnmatch("@(*.log|*.out|*.err|log|log.txt)", basename(path), FNM_EXTMATCH);
-	return is_emptied && !is_log ? "output" : NULL;
+	return !fstat(STDIN_FILENO, &input) && !S_ISCHR(input.st_mode) ? "input" : NULL;
 }
 
 /* A job passes on to its steps, and to a job that it submits, nothing that cw-task or our library has given it. */
@@ -169,7 +164,7 @@ int slurm_spank_init_post_opt(spank_t spank, int argc, char **argv)
 	if (!reason && submits && getenv("SBATCH_SIGNAL") && !asks_for_ours())
 		reason = "own-signal";
 	if (!reason && !submits)
-		reason = exception_in_streams();
+		reason = exception_in_input();
 	if (reason)
 		setenv(STATE, reason, 1);
 	else if (submits)

@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.access.opened_files import OpenedFiles
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.changes import footprint
+from cw_snapshot.snapshot.files.changes.harmless import is_listed
 from cw_snapshot.snapshot.files.changes.report import RestartSetting, tree_changes
 from cw_snapshot.snapshot.files.changes.rule import FilesChangedError, JobGap, TreeFileChanges
 from cw_snapshot.snapshot.files.container.arrived_streams import ArrivedStreams
@@ -171,7 +172,7 @@ class RestoredFiles:
         return tree_changes(self._metadata, self._access, self._setting, decisions, supplied)
 
     def _is_harmless(self, path: str) -> bool:
-        return path in self._setting.logs or self._harmless.has_file(path)
+        return is_listed(path, self._setting.logs) or self._harmless.has_file(path)
 
     def _decide(
         self, records: Sequence[FileRecord], policy: FilePolicy, own_log: str, *, job_runs: bool = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pwd
 import re
 import shutil
+import time
 from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
@@ -110,6 +111,7 @@ def preempt(site, jobs: dict[str, str], in_the_queue=lambda: None, requeued_agai
     urgent = [site.preempt(node) for node in set(nodes.values())]
     for job in nodes:
         site.wait(f"job {job} is requeued", lambda job=job: site.slurm.state(job) == "PENDING", 240)
+    time.sleep(2)  # Slurm records in whole seconds when the wait has begun
     in_the_queue()
     for job, node in nodes.items():
         following = site.nodes[(site.nodes.index(node) + 1) % len(site.nodes)]

@@ -79,6 +79,7 @@ class GpuJob(GpuTwinFiles):
         variables = {**real_nccl.VARIABLES, **fleet.fabric.env(""), "RDMA_FABRIC_DEVICE_FILE": DEVICE_FILE}
         variables |= {"FAKE_CUDA_DEVICE": str(fleet.device), "NCCL_SOCKET_IFNAME": "eth0"}
         variables["LD_LIBRARY_PATH"] = f"{self.folder}:{variables['LD_LIBRARY_PATH']}"
+        variables["CW_HARMLESS_FILES"] = "steps.?:signals.?:nccl.?"  # the test's probes
         exports = " ".join(f"{name}='{value}'" for name, value in variables.items())
         script = f"export {exports}\ncd {self.folder}\nsrun sh -c 'exec python3 gpu_twin.py $SLURM_PROCID'"
         return fleet.site.submit(script, "--nodes=2", "--ntasks-per-node=2", "--gres=gpu:1", *options)

@@ -31,6 +31,7 @@ def outcome_of():
         containers = add_containers(site)
         programs = site.slurm.bin.parent
         variables = {
+            "CW_HARMLESS_FILES": "steps",  # the test's probe
             "TRAIN": "python3 lockstep.py",
             "TORCHRUN": f"{site.python} -m torch.distributed.run",
             "PMIX_PYTHON": f"{loader_in(programs)} --library-path {programs}/lib /usr/bin/python3",

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.root, pytest.mark.lab]
 USES_PMIX = """
 import ctypes, os, sys, time
 print("importing", flush=True)
-while not os.path.exists("init"):
+while not os.path.exists("init.log"):
     time.sleep(0.1)
 if ctypes.CDLL("libpmix.so.2").PMIx_Init(ctypes.create_string_buffer(512), None, 0):
     sys.exit("no PMIx server")
@@ -58,7 +58,7 @@ def test_unused_pmix_and_an_srun_that_is_only_written_stop_nothing(site):
     script = site.submit(LATER_STEP)
     used = submit_mpi(site, "--nodelist=n3")
     site.wait_adopted(f"{used}.0")
-    (site.home / "init").touch()
+    (site.home / "init.log").touch()
     wait_for_reasons(site, {unused: "", script: "", used: "mpi"})
     assert f"{unused}.0" not in site.slurm.run("squeue", "--steps"), "only the agents know the step"
     assert {site.slurm.facts(job)["NodeList"] for job in (unused, script)} == {"n1"}
@@ -111,7 +111,7 @@ def test_a_step_that_is_saved_before_mpi_init_starts_from_the_top(site):
     site.wait_adopted(f"{job}.0")
     site.preempt(site.slurm.facts(job)["NodeList"])
     site.restart(job)
-    (site.home / "init").touch()
+    (site.home / "init.log").touch()
     site.wait("it is requeued", lambda: site.slurm.facts(job)["Restarts"] == "2")
     site.restart(job)
     site.wait("it has its server", lambda: "connected" in site.output(job))

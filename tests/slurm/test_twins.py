@@ -17,6 +17,8 @@ from tests.support.lab.slurm_site import ADMIN, ENDED, OTHER_USER, USER
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 PROGRAM = Path(__file__).parents[1] / "support/jobs/twin.py"
 REQUEUES = "scontrol requeue $SLURM_JOB_ID"
+DECLARE = "export CW_HARMLESS_FILES=steps:signalled:end"
+"""The files by which the tests watch and steer `twin.py`. They are no results."""
 
 
 class Job:
@@ -28,7 +30,7 @@ class Job:
         self.folder.mkdir()
         shutil.chown(self.folder, USER)
         shutil.copy(PROGRAM, self.folder)
-        text = f"#!/bin/bash\n{script}\n{launcher} python3 twin.py '{handler}'\n"
+        text = f"#!/bin/bash\n{DECLARE}\n{script}\n{launcher} python3 twin.py '{handler}'\n"
         (self.folder / "job.sh").write_text(text)
         words = ("sbatch", "--parsable", f"--chdir={self.folder}", f"--output={site.home}/slurm-%j.out")
         self.id = site.as_user(*words, *options, self.folder / "job.sh").strip()
@@ -167,6 +169,7 @@ def test_a_job_that_fails_after_a_save_gets_its_twins_start_once(site):
     for name, job in jobs.items():
         site.wait_counting(job, f"{name}0")
         assert len(site.runs(job, f"{name}0")) == 1
+    for name in jobs:  # not before, since a restore would take these files for changes
         (site.home / f"{name}.end").touch()
     for name, job in jobs.items():
         site.wait(f"{name} is requeued again", lambda job=job: site.slurm.facts(job)["Restarts"] == "2")

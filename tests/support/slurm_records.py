@@ -35,12 +35,14 @@ class RecordedJob:
         self.now = 1001.0
         self.job = replace(RUNNING_JOB, preempted=1000, ends=1100)
         self.requeues = 0
+        self.places = []
         self.settings = Settings(folder)
         self.documents = SlurmDocuments(open_store(self.settings))
         step = ProtectedStep(STEP_ID, "0", 0, 2, digests_of(["train"], []), adopted=60)
         self.documents.create(SlurmJobRecord(7, 1000, started=50, nodes="n[1-2]", steps=[step]))
         monkeypatch.setattr(runtime, "time", lambda: self.now)
         monkeypatch.setattr(slurm_queue, "single_job", lambda _: self.job)
+        monkeypatch.setattr(slurm_queue, "places_of", lambda _: self.places)
         monkeypatch.setattr(slurm_queue, "requeue", self._requeue)
 
     def _requeue(self, _job) -> None:

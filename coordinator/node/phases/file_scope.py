@@ -27,7 +27,11 @@ def restart_setting(
 ) -> RestartSetting:
     """:param variables: those of the process that waits for the restore."""
     gap = JobGap(
-        lost["since"], lost["until"], lost["restarted_at"] or math.inf, has_lost_work=lost["seconds"] > 0
+        lost["since"],
+        lost["until"],
+        lost["restarted_at"] or math.inf,
+        has_lost_work=lost["seconds"] > 0,
+        queued_at=lost["queued_at"],
     )
     return RestartSetting(gap, _nodes_of(variables), logs)
 

@@ -72,7 +72,13 @@ def lost_time(
     elif take.get("pause_seconds") is None:  # `take --stop`
         worked_from = until
     seconds = max(0.0, until - worked_from)
-    return {"since": since, "until": until, "seconds": seconds, "restarted_at": request.restarted_at}
+    return {
+        "since": since,
+        "until": until,
+        "seconds": seconds,
+        "queued_at": request.queued_at,
+        "restarted_at": request.restarted_at,
+    }
 
 
 class PostSnapshotFilesReview:

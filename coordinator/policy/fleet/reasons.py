@@ -19,6 +19,8 @@ MPI = "mpi"
 OBSERVED = "observed"
 OVER_BUDGET = "over-budget"
 VERSION_DIFFERS = "version-differs"
+OF_OUTPUT = ("output", "piped-output")
+"""The reasons that only the batch script's node may see, and that then hold for each of its steps."""
 MOST_TASKS = 4096
 MOST_STEPS = 1000
 MOST_STEPS_AT_ONCE = 64
@@ -141,12 +143,12 @@ SLURM_TEXTS = _COMMON_TEXTS | {
         "let the program open the file itself",
     ),
     "output": (
-        "its script would truncate the file with its results after a requeue",
-        "append with `>>`, or name the file *.log",
+        "its output fills a file that is no log, in which a resumed step would repeat or lose lines",
+        "let the program write the file itself; or name it *.log, or list it in CW_HARMLESS_FILES",
     ),
     "piped-output": (
         "its output is piped to a program, which would get only the part after the restore",
-        "append the output to a file, and read that file",
+        "let the program write a file itself, and read that file",
     ),
     BETWEEN_STEPS: ("its script is not running a job step at the moment", "start long work with srun"),
     "tasks-ended": ("some tasks of its job step have exited", "keep all tasks running until the step ends"),

@@ -34,6 +34,8 @@ class TimeSinceSnapshot(TypedDict):
     """The job's end; a later time if that is not known."""
     seconds: float
     """How much work the job has to repeat."""
+    queued_at: float
+    """As `RestoreRequest.queued_at`."""
     restarted_at: float | None
     """As `RestoreRequest.restarted_at`."""
 

@@ -48,6 +48,8 @@ class WrappedTask(TypedDict):
     """A digest of the task's environment; only for rank 0."""
     dates: str
     """Likewise, of only the variables that hold a date, which `variables` leaves out."""
+    each_variable: dict[str, str]
+    """Likewise, by `step_variables.digests_by_name`."""
     has_handler: NotRequired[bool]
     """Whether the task's command catches SIGTERM."""
     withholds_exit: bool
@@ -70,6 +72,10 @@ class StepOnNode(TypedDict):
     reason: str
     """Why the step can't be protected; empty if it can."""
     evidence: str
+    logs: dict[str, int]
+    """The logs that get the step's output, as for `RestoreRequest.logs`. One that counts as a log only while
+    it grows has its size in bytes, and the others -1.
+    """
 
 
 class SlurmTasksQuestion(TypedDict):

@@ -14,23 +14,24 @@ unfinished one of an earlier attempt. The record changes in this order:
 4. `note_resumed` or `start_anew` records how that wait has ended.
 
 Invariant: a step is resumed only if it has not finished, the last attempt is known to have ended by a
-preemption, a node's failure or our own requeue, and the new step has the same command, working folder
-and number of tasks.
+preemption, a node's failure or our own requeue, and the new step has the same command, working folder,
+variables and number of tasks.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
-from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import FAILED_AFTER_RESUME, LastEnd
 from cw_snapshot.coordinator.records.commands import CommandDigests, digests_of
 from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW
+from cw_snapshot.coordinator.records.slurm import step_variables
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
@@ -80,6 +81,19 @@ class RequeueCause(StrEnum):
 
 
 @dataclass(slots=True)
+class StepWait:
+    """What lies between a step's last end and its resume. Times are seconds since 1970, or 0 if unknown."""
+
+    was_stopped: bool = False
+    """Whether it has not run since the pause of its save."""
+    ended_by: float = 0
+    queued_at: float = 0
+    """A time by which the batch script had ended too."""
+    restarted_at: float = 0
+    """When the batch script first started again."""
+
+
+@dataclass(slots=True)
 class ProtectedStep:
     """One run of a step, from its start through all its restores. The rest of cw-snapshot sees it as a job
     with this `id`.
@@ -123,6 +137,11 @@ class ProtectedStep:
     """
     container_digests: CommandDigests | None = None
     """Of the command in that container."""
+    each_variable: str = ""
+    """From `step_variables.pack`; empty for a batch script, which keeps its own, and once it has ended."""
+    logs: dict[str, int] = field(default_factory=dict)
+    """As `StepOnNode.logs`, when it was adopted."""
+    wait: StepWait = field(default_factory=StepWait)
 
     def has_container_command(self, digests: CommandDigests) -> bool:
         """Dates and times may differ, since the container's number identifies it."""
@@ -146,6 +165,8 @@ class StepSave:
     """The session ids in the step's first task, from which its handler may submit a successor."""
     restarts_at_exit: bool = False
     """Whether Slurm requeues the job as soon as its script exits."""
+    exited_by: float = 0
+    """When all its tasks were seen to have exited after their signal; 0 until then."""
 
 
 @dataclass(slots=True)
@@ -194,8 +215,10 @@ class SlurmJobRecord:
     nodes: str = ""
     """The attempt's hostlist."""
     labels: dict[str, str] = field(default_factory=dict)
-    files: str = "rewind"
-    """As `restore --files`."""
+    other_jobs: dict[str, int] = field(default_factory=dict)
+    """By their working folders, the owner's jobs without a protected step that ran when the saved steps
+    ended. Slurm may have forgotten them by the time of the restore. An empty folder stands for any.
+    """
     continues: bool = False
     """Whether the owner wants the job to go on past its time limit (`--snapshot=continue`)."""
     steps: list[ProtectedStep] = field(default_factory=list)
@@ -313,20 +336,26 @@ class SlurmJobRecord:
         if not self.cause.resumes:
             self.cause = cause
 
-    def begin_attempt(self, attempt: int, started: float, nodes: str, cause: RequeueCause) -> None:
+    def begin_attempt(
+        self, attempt: int, started: float, nodes: str, cause: RequeueCause, queued_at: float = 0
+    ) -> None:
         """Begin a new attempt, and decide whether the unfinished steps may resume in it.
 
         The policy runner or the batch script's agent calls this, whichever sees the attempt first.
+
+        :param queued_at: a time by which all processes of the last attempt had ended; 0 if none is known.
         """
         self.note_cause(cause)
         for step in self.running:
-            self._note_end(step)
+            self._note_end(step, started, min(queued_at or started, started))
         self.why_anew = ""
         # An attempt in which nothing has run, as after a failed prolog, does not cost the saved steps.
         has_run = self.has_begun or self.reasons or self.running
         is_unexplained = has_run and not self.cause.resumes
         # The job may have started from the top in an attempt of which we know nothing.
         has_missed_attempt = attempt > self.attempt + 1
+        if not (has_run or has_missed_attempt or self.is_doubtful):
+            self._prolong_waits(started)
         self.attempt = attempt
         unstarted = [start for number, start in self.starts.items() if self.needs_new_container(number)]
         if self.own_failure == "starts-anew":
@@ -359,6 +388,12 @@ class SlurmJobRecord:
         self.has_begun = False
         self.is_doubtful = False
         self.is_over = False
+
+    def _prolong_waits(self, started: float) -> None:
+        """Note that the script has not run in the last attempt, so that the job was still waiting."""
+        for step in self.resumable:
+            if step.wait.restarted_at == self.started:
+                step.wait.restarted_at = started
 
     def _take_over_start(self, start: StepStartDecision) -> None:
         """Make this attempt the start from the top that the last one had decided on, and had to put off."""
@@ -412,7 +447,7 @@ class SlurmJobRecord:
             step.would_have_restarted = False
             self.why_anew = ""
 
-    def _note_end(self, step: ProtectedStep) -> None:
+    def _note_end(self, step: ProtectedStep, restarted_at: float, queued_at: float) -> None:
         """Keep what the next attempt must know of how a step has ended."""
         save = self.saves.get(step.step)
         # Release c2abaf65 has recorded one word for all steps.
@@ -423,16 +458,29 @@ class SlurmJobRecord:
         step.end_cause = self.cause
         step.ended_at = save.state.notice.at if save else 0
         step.would_have_restarted = save.is_restarted if save else self.cause is not RequeueCause.SAVED
+        was_stopped = bool(save and save.state.stage is SaveStage.STOPPED)
+        step.wait = StepWait(was_stopped, (save and save.exited_by) or queued_at, queued_at, restarted_at)
 
-    def match(self, number: str, size: int, digests: CommandDigests, variables: str) -> None:
+    def match(
+        self,
+        number: str,
+        size: int,
+        digests: CommandDigests,
+        variables: str,
+        each_variable: Mapping[str, str] | None = None,
+    ) -> None:
         """Choose which saved step, if any, the waiting step `number` continues, and note that in `starts`.
 
-        The other arguments describe the waiting step, as the fields of `ProtectedStep` do.
+        The other arguments describe the waiting step, as the fields of `WrappedTask` do.
         """
         if number in self.starts:
             return
         saved = self._best_saved_step(number, size, digests, variables)
-        if saved:
+        difference = step_variables.difference(saved.each_variable, each_variable or {}) if saved else ""
+        if saved and difference:
+            why = f"step {number} {difference} than before the requeue" if saved.step == number else ""
+            self.starts[number] = StepStartDecision("anew", why=why)
+        elif saved:
             has_old_time = saved.digests.exact != digests.exact
             self.starts[number] = StepStartDecision("waiting", saved.id, has_old_time=has_old_time)
         elif any(step.step == number for step in self.resumable):
@@ -473,7 +521,7 @@ class SlurmJobRecord:
         # The script runs its finished steps again, and this may be one of them.
         if number != saved.step and any(step.variables == variables for step in finished):
             return True
-        # Variables differ for many harmless reasons, so they count only if several steps share the command.
+        # This digest has more variables than `each_variable`, so it counts only among steps with one command.
         is_repeated = bool(finished) or any(step.step != saved.step for step in steps_with_same_command)
         return is_repeated and saved.variables != variables
 
@@ -524,3 +572,5 @@ class SlurmJobRecord:
         for step in self.unfinished:
             if step.id == job:
                 step.state = state
+                step.each_variable = ""
+                step.logs = {}

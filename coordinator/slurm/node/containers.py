@@ -34,7 +34,7 @@ INNER_SOCKET = "/.singularity.d/actions/slurm-plugin/slurm.sock"
 """Where an inner wrapper finds the agent (native/slurm/task.h)."""
 STARTING = "starting"
 """The state of a task for which Apptainer makes or removes a container."""
-_FRONT = "cw-task"
+FRONT = "cw-task"
 _MOST_PROCESSES = 64
 _APPTAINER = re.compile(r"apptainer|singularity|starter(-suid)?|appinit")
 _SCRIPTS = re.compile(r"(ba|da|z|k|t?c)?sh|time|timeout")
@@ -91,7 +91,7 @@ def inner_reaper(outer: int) -> int:
     """Return the pid of the inner cw-reaper below an outer one; 0 if there is none."""
     for pid in _launched(outer):
         with dropping(procfs.ProcessGoneError):
-            reapers = reapers_of(pid) if procfs.read_stat(pid).comm == _FRONT else []
+            reapers = reapers_of(pid) if procfs.read_stat(pid).comm == FRONT else []
             facts = local_tasks.read(reapers[0]) if reapers else None
             if facts and facts.container:
                 return reapers[0]
@@ -111,7 +111,7 @@ def is_starting(outer: int) -> bool:
             if is_apptainer(pid):
                 has_apptainer = True
                 names = (procfs.read_stat(child).comm for child in orphans.living(procfs.children(pid)))
-                if not all(name == _FRONT or _is_part_of_apptainer(name) for name in names):
+                if not all(name == FRONT or _is_part_of_apptainer(name) for name in names):
                     return False
     return has_apptainer
 
@@ -122,8 +122,14 @@ def _is_part_of_apptainer(name: str) -> bool:
 
 def outside(outer: int) -> dict[int, str]:
     """Return the names of a task's living processes outside its containers, and of each inner cw-task."""
-    names = first_processes(outer, stop_at=_FRONT)
+    names = first_processes(outer, stop_at=FRONT)
     return {pid: names[pid] for pid in orphans.living(list(names)) if pid != outer}
+
+
+def around_containers(task: int) -> dict[int, str]:
+    """As :func:`outside`, given the pid of Slurm's task, which need not be a cw-task."""
+    reapers = reapers_of(task) if procfs.read_stat(task).comm == FRONT else []
+    return outside(reapers[0] if reapers else task)
 
 
 def may_run_beside(pid: int) -> bool:

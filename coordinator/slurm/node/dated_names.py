@@ -3,7 +3,7 @@
 After a requeue the script runs again, and `OUT=runs/$(date +%s)` gets a new value. A resumed step goes on
 writing to the old folder. That is harmless unless a later line looks for the results in `$OUT`. Whether it
 will can't be observed before the step has ended, so this reads the script. The same holds for
-`export OUT=$(mktemp -d)`.
+`export TMPDIR=$(mktemp -d)`. A change in most other variables starts the step anew (`step_variables.py`).
 """
 
 from __future__ import annotations

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import os
 import re
-import stat
-from collections.abc import Mapping
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.slurm.fleet_rules import SOCKET
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.slurm.node import containers
+from cw_snapshot.coordinator.slurm.node.outputs import LOG_FILTERS
 from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
@@ -27,10 +26,7 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client, uid_of
 _STATE_VARIABLE = "SLURM_CW_SNAPSHOT"
 _HOST_VARIABLE = "SLURM_CW_SNAPSHOT_HOST"
 """The plugin gives this to each batch script, so that a resumed one can start steps (moved_script.h)."""
-_LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")
 _MPI_DAEMONS = ("orted", "prted", "hydra_")
-_LOG_NAMES = (".log", ".out", ".err", "/log", "/log.txt")
-_STDOUT = 1
 _SPARES_WRITABLE = "/memfd:cw-task-spares-writable (deleted)"
 """A wrapper that has this empty memfd gives Apptainer no mounts (native/slurm/writable_images.c)."""
 
@@ -102,20 +98,15 @@ def around_container(outer: int, inner: int, *, is_batch: bool) -> UnprotectedRe
         with dropping(OSError, procfs.ProcessGoneError):  # it has exited
             if is_batch and name == "srun":
                 return UnprotectedReason("between-steps")
-            if pid != front and name not in _LOG_FILTERS and not containers.may_run_beside(pid):
+            if pid != front and name not in LOG_FILTERS and not containers.may_run_beside(pid):
                 return UnprotectedReason("container", f"{name} runs beside the container")
 
-    def stream(pid: int, fd: int) -> str:
-        return os.readlink(procfs.PROC / f"{pid}/fd/{fd}")
+    def stdin(pid: int) -> str:
+        return os.readlink(procfs.PROC / f"{pid}/fd/0")
 
-    if stream(inner, 0) not in (stream(outer, 0), os.devnull):
+    if stdin(inner) not in (stdin(outer), os.devnull):
         return UnprotectedReason("input")
-    if stream(inner, _STDOUT) == stream(outer, _STDOUT):
-        return None
-    if _empties_results(inner):
-        return UnprotectedReason("output")
-    reader = _consumer_of(names, front)
-    return UnprotectedReason("piped-output", reader) if reader else None
+    return None
 
 
 def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason | None:
@@ -129,9 +120,6 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
     names = containers.first_processes(root)
     if not {"cw-snapshot", "cw-standby"}.isdisjoint(names.values()):
         return UnprotectedReason("own-wrapper")
-    reader = _consumer_of_steps(names) if is_batch else ""
-    if reader:
-        return UnprotectedReason("piped-output", reader)
     for pid, name in names.items():
         with dropping(OSError, procfs.ProcessGoneError):  # it has exited
             if is_batch and name == "srun":
@@ -164,45 +152,3 @@ def _of_unwrapped_container(pid: int, reaper: int) -> UnprotectedReason:
     if any(descriptor.target == _SPARES_WRITABLE for descriptor in procfs.descriptors(reaper)):
         return UnprotectedReason("container-writable")
     return UnprotectedReason("container")
-
-
-def _consumer_of_steps(names: Mapping[int, str]) -> str:
-    """Return the name of a process that computes something from an srun's output, as in `srun … | sort`.
-
-    It would start again after a requeue, and give a wrong result from only the rest.
-    """
-    return _consumer_of(names, *(pid for pid, name in names.items() if name == "srun"))
-
-
-def _consumer_of(names: Mapping[int, str], *sources: int) -> str:
-    pipes: dict[int, dict[int, str]] = {}
-    for pid in names:
-        with dropping(OSError, procfs.ProcessGoneError):
-            pipes[pid] = {
-                descriptor.fd: descriptor.target
-                for descriptor in procfs.descriptors(pid)
-                if descriptor.target.startswith("pipe:")
-            }
-
-    # Follow each source's output down its pipeline. The loop appends the harmless log filters that it passes.
-    writers = [pid for pid in pipes if pid in sources]
-    for writer in writers:
-        for pid, pipe_by_fd in pipes.items():
-            ends = [fd for fd, pipe in pipe_by_fd.items() if pipe == pipes[writer].get(_STDOUT)]
-            # The link has the permissions of its descriptor (proc(5)).
-            is_reader = any((procfs.PROC / f"{pid}/fd/{fd}").lstat().st_mode & stat.S_IRUSR for fd in ends)
-            if is_reader and pid not in writers:
-                if names[pid] not in _LOG_FILTERS or _empties_results(pid):
-                    return names[pid]
-                writers.append(pid)
-    return ""
-
-
-def _empties_results(pid: int) -> bool:
-    """Return whether a process, if started again, would truncate a file that is no log, as in
-    `grep loss >results.csv`. The plugin asks the same about srun itself.
-    """
-    target = os.readlink(procfs.PROC / f"{pid}/fd/{_STDOUT}")
-    flags = int(procfs.fdinfo(pid, _STDOUT).split()[3], 8)  # it begins with "pos: N flags: OCTAL"
-    is_file = target.startswith("/") and not target.startswith("/dev/")
-    return is_file and not flags & os.O_APPEND and not target.endswith(_LOG_NAMES)

@@ -140,7 +140,10 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     if task:
         digests = step_digests(step, task["folder"], task["command"], node_lists.parse(record.nodes))
         record = documents.change(
-            record, lambda stored: stored.match(step, task["size"], digests, task["variables"])
+            record,
+            lambda stored: stored.match(
+                step, task["size"], digests, task["variables"], task["each_variable"]
+            ),
         )
 
     record = _check_dates(caller, record)

@@ -21,6 +21,7 @@ import sys
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from posixpath import basename
 from typing import Literal
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
@@ -39,6 +40,7 @@ from cw_snapshot.coordinator.operations.failures import RestoreInDoubtError, has
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.policy.fleet.reasons import OF_OUTPUT
 from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
@@ -50,8 +52,9 @@ from cw_snapshot.coordinator.protocol.lifecycle.start import (
     why_start_anew,
 )
 from cw_snapshot.coordinator.protocol.messages.slurm import WrappedTask
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records import requester
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.records.owners import of_uid
@@ -62,14 +65,19 @@ from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError
 from cw_snapshot.coordinator.recovery.resume.job import Interruption, ResumeOrder, resume_job
 from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
+from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.coordinator.slurm.node.containers import STARTING
+from cw_snapshot.coordinator.slurm.rules.other_jobs import as_folders, unrecorded_jobs
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
 from cw_snapshot.errors.versions import VersionDiffersError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
 
 _log = logging.getLogger("cw_snapshot.coordinator.slurm.node.restorer")
 _BETWEEN_TRIES = 1.0
@@ -111,6 +119,9 @@ class StepRestorer:
         """Whether the current try has failed at a node of another version."""
         self._lost_seconds = 0.0
         """How much work the resumed step has to repeat."""
+        self._logs: dict[str, int] = {}
+        """Those of this attempt."""
+        self._other_jobs: dict[str, JobFolders] | None = None
 
     def run(self, seconds: float) -> None:
         """Try until the step is resumed, can't be, or so many seconds are over.
@@ -197,10 +208,16 @@ class StepRestorer:
 
         name = f"{self._record.number}.{self._step}"
         nodes = node_lists.parse(self._record.nodes)
-        survey = survey_steps(self._cluster, {name: (self._record.uid, nodes)})[name]
+        script_name = f"{self._record.number}.{BATCH}"
+        surveys = survey_steps(self._cluster, dict.fromkeys([name, script_name], (self._record.uid, nodes)))
+        survey = surveys[name]
+        self._logs = surveys[script_name].logs | survey.logs
         self._has_met_other_version = bool(survey.other_versions)
         if any(self._has_yet_to_enter(task) for task in survey.tasks):
             return replace(facts, obstacle="some of its tasks have not started their container")
+        why = "" if self._may_have_trees else self._why_output_is_lost(survey, surveys[script_name])
+        if why:
+            return ruled_out(OutcomeCause.FILES_CHANGED, why)
         if survey.reason or any(task["state"] != "waiting" for task in survey.tasks):
             return ruled_out(OutcomeCause.RESTORE_FAILED, "some of its tasks have not waited for a restore")
         if not survey.is_complete:
@@ -223,6 +240,16 @@ class StepRestorer:
         except CwError as error:
             return self._after_failure(facts, error)
         return replace(facts, objection=objection) if objection else None
+
+    def _why_output_is_lost(self, *surveys: StepSurvey) -> str:
+        """Return why the rest of the step's output would not complete what it has written so far."""
+        for reason in (survey.reason for survey in surveys):
+            if reason and reason.code in OF_OUTPUT:
+                return f"its output goes to {reason.evidence}, which is no log"
+        for path, size in self._saved.logs.items():
+            if 0 <= self._logs.get(path, -1) <= size:
+                return f"its script has emptied {path}, to which it appends its output"
+        return ""
 
     def _has_yet_to_enter(self, task: WrappedTask) -> bool:
         number = task["container"]["number"] if "container" in task else 0
@@ -267,6 +294,8 @@ class StepRestorer:
         if self._may_have_trees and self._keep_whole_or_kill(survey):
             interruption.count(settings, job, JobOutcome.RESUMED, interruption.cause, "")
             return None
+        if self._other_jobs is None:
+            self._other_jobs = self._find_other_jobs(interruption.newest_at or self._saved.adopted)
         source = AllSnapshots(
             settings,
             partial(open_repository, settings),
@@ -277,6 +306,20 @@ class StepRestorer:
         )
         order = ResumeOrder(job, source, FilePolicy.CHECK, interruption=interruption)
         return resume_job(order, partial(self._restore, survey), settings).objection
+
+    def _find_other_jobs(self, since: float) -> dict[str, JobFolders]:
+        record = self._record
+        places = slurm_queue.places_of(record.uid)
+        return as_folders(record.other_jobs | unrecorded_jobs(self._documents, record, places, since))
+
+    def _ended_by(self, commit: Commit, old_job: ClusterJob | None) -> float | None:
+        """Return the earliest time by which the step is known to have ended."""
+        take = summary_of(commit).get("take", {})
+        is_last_run = old_job is None or old_job.incarnation == commit.incarnation
+        is_last_save = is_last_run and take.get("pause_seconds") is None
+        if self._saved.wait.was_stopped and is_last_save and take.get("paused_at"):
+            return take.get("paused_at")
+        return self._saved.wait.ended_by or None
 
     def _restore(self, survey: StepSurvey, request: RestoreRequest, repository: Repository) -> RestoreReport:
         if not self._change_outcome("waiting", "restoring"):
@@ -292,15 +335,22 @@ class StepRestorer:
         # Slurm starts a job again only when each of its old nodes has ended it, or is down.
         old_job = self._jobs.cluster.find(ref.job)
         former_nodes = set(old_job.nodes if old_job else ())
-        former_nodes.update(tree.node for tree in repository.read_commit(ref).nodes)
+        commit = repository.read_commit(ref)
+        former_nodes.update(tree.node for tree in commit.nodes)
         # A start from the top puts checkpoints back from outside the container, by the same paths.
         has_own_paths = any(task.get("has_own_paths") for task in survey.tasks)
+        logs = list(self._saved.logs | self._logs)
         request = replace(
             request,
             assume_dead=sorted(former_nodes),
             into=targets,
-            restarted_at=record.started,
-            keeps_checkpoints=has_own_paths or record.files == "rewind",
+            ended_by=self._ended_by(commit, old_job),
+            queued_at=self._saved.wait.queued_at,
+            restarted_at=self._saved.wait.restarted_at or record.started,
+            # Such a container may have the logs in another folder than we see.
+            logs=[*logs, *map(basename, logs)] if has_own_paths else logs,
+            other_jobs=self._other_jobs or {},
+            keeps_checkpoints=has_own_paths,
         )
         executor = ClusterExecutor(
             self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})

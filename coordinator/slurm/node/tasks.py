@@ -30,9 +30,9 @@ from cw_snapshot.coordinator.records.commands import digest_of_variables
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import container_log, process_key
-from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.coordinator.records.slurm import local_tasks, step_variables
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
-from cw_snapshot.coordinator.slurm.node import containers, obstacles
+from cw_snapshot.coordinator.slurm.node import containers, obstacles, outputs
 from cw_snapshot.coordinator.slurm.node.dated_names import digest_of_dates
 from cw_snapshot.coordinator.slurm.node.handlers import has_handler, sessions_of, trees_of_task
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
@@ -42,6 +42,8 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, REAPER, SlurmStepId
 
 _LONGEST_EVIDENCE = 300
 _STEP_SECONDS = 3
+_YIELD_TO_OUTPUT = ("between-steps", "no-plugin")
+"""The reasons that a script has whenever it runs a step, and a task whenever its job is only observed."""
 _inspections_lock = runtime.new_lock()
 _inspections: dict[int, Future[StepOnNode | None]] = {}
 """The background threads that describe steps, by the pid of the step's daemon."""
@@ -60,7 +62,7 @@ def find(_node: str, settings: Settings, question: SlurmTasksQuestion) -> SlurmT
 
     runtime.completed_within(inspections.values(), _STEP_SECONDS)
     # With the reason `no-agent`, the asker counts this node as silent for that step.
-    timed_out = StepOnNode(tasks=[], reason="no-agent", evidence="")
+    timed_out = StepOnNode(tasks=[], reason="no-agent", evidence="", logs={})
     steps = {
         name: inspection.result() if inspection.done() else timed_out
         for name, inspection in inspections.items()
@@ -95,11 +97,13 @@ def _unless_ending(settings: Settings, daemon: int, uid: int, step: SlurmStepId)
 
 def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> StepOnNode:
     tasks = []
+    children = []
     reason = None
     for child in orphans.living(procfs.children(daemon)):
         is_starting = procfs.read_stat(child).comm.startswith("slurmstepd")
         if is_starting or uid_of(child) != uid:
             continue
+        children.append(child)
         # In a wrapped task, the child is cw-task, whose child is cw-reaper.
         grandchildren = containers.reapers_of(child)
         task = wrapped_task(grandchildren[0]) if grandchildren else None
@@ -121,8 +125,16 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         is_running = task["state"] == "started" and not task["is_saved"]
         if len(tasks) == 1 and is_running:
             reason = reason or _obstacle_of(task, is_batch=is_batch)
+    found_outputs = outputs.find(daemon, children, uid, is_batch=is_batch)
+    if reason is None or reason.code in _YIELD_TO_OUTPUT:
+        reason = found_outputs.reason or reason
     evidence = reason.evidence[:_LONGEST_EVIDENCE] if reason else ""
-    return {"tasks": tasks, "reason": reason.code if reason else "", "evidence": evidence}
+    return {
+        "tasks": tasks,
+        "reason": reason.code if reason else "",
+        "evidence": evidence,
+        "logs": found_outputs.logs,
+    }
 
 
 def _obstacle_of(task: WrappedTask, *, is_batch: bool) -> UnprotectedReason | None:
@@ -180,6 +192,7 @@ def wrapped_task(pid: int) -> WrappedTask | None:
     facts = local_tasks.read(pid) if process.comm == REAPER else None
     if facts is None:
         return None
+    variables = {} if facts.rank else environment_of(pid)
     return {
         "pid": pid,
         "starttime": process.starttime,
@@ -192,8 +205,9 @@ def wrapped_task(pid: int) -> WrappedTask | None:
         "choice": facts.choice,
         "command": [] if facts.rank else facts.command,
         "folder": os.fsencode(working_folder(pid)).decode(errors="replace"),
-        "variables": "" if facts.rank else digest_of_variables(environment_of(pid)),
-        "dates": "" if facts.rank else digest_of_dates(environment_of(pid)),
+        "variables": "" if facts.rank else digest_of_variables(variables),
+        "each_variable": step_variables.digests_by_name(variables),
+        "dates": digest_of_dates(variables),
         "withholds_exit": facts.withholds_exit,
     }
 

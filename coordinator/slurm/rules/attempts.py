@@ -23,7 +23,8 @@ from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, Requ
 from cw_snapshot.coordinator.records.slurm.saves import count_missed_saves
 from cw_snapshot.coordinator.records.slurm.starts_anew import attempt_asked_for
 from cw_snapshot.coordinator.schedulers import slurm_queue
-from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
+from cw_snapshot.coordinator.schedulers.slurm_queue import JobPlace, SqueueJob
+from cw_snapshot.coordinator.slurm.rules.other_jobs import unrecorded_jobs
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
@@ -39,14 +40,16 @@ class AttemptTracker:
         self._log = log
         self._listed_at = -math.inf
         self._owners_of_unknown: set[int] = set()
+        self._places: dict[int, list[JobPlace]] = {}
         self._exclusions: dict[int, str] | None = None
         self.ended_ids: set[str] = set()
         """The ids of ended jobs' steps, which may still have snapshots and statistics."""
 
     def note_queue(self, jobs: Iterable[SqueueJob], records: Mapping[int, SlurmJobRecord]) -> None:
-        """Note which users run a job of which no step is recorded. Call this first in each look."""
+        """Note which users run a job without a protected step. Call this first in each look."""
         self._exclusions = None
-        jobs_with_steps = {number for number, record in records.items() if record.steps}
+        self._places = {}
+        jobs_with_steps = {number for number, record in records.items() if record.unfinished}
         self._owners_of_unknown = {job.uid for job in jobs if job.runs and job.number not in jobs_with_steps}
 
     def _first_exclusions(self, job: SqueueJob) -> str | None:
@@ -57,13 +60,15 @@ class AttemptTracker:
                 self._exclusions = slurm_queue.excluded_nodes()
         return self._exclusions.get(job.number)
 
-    def _choose_files(self, record: SlurmJobRecord) -> None:
-        """Choose what the job's restore does about files that have changed since its snapshot.
-
-        Nothing is set aside if the owner runs another job whose folders we don't know: a newer checkpoint in
-        this job's folder may belong to that job.
-        """
-        record.files = "rewind" if record.uid in self._owners_of_unknown else "set-aside"
+    def _other_jobs(self, record: SlurmJobRecord) -> dict[str, int]:
+        """Return the owner's jobs that run without a protected step. One request serves all its jobs."""
+        if not record.running or record.uid not in self._owners_of_unknown:
+            return {}
+        with dropping(CwError):  # the restore asks again
+            if record.uid not in self._places:
+                self._places[record.uid] = slurm_queue.places_of(record.uid)
+            return unrecorded_jobs(self._documents, record, self._places[record.uid], runtime.time())
+        return {}
 
     def follow(self, job: SqueueJob, record: SlurmJobRecord | None, steps: Collection[str]) -> SlurmJobRecord:
         """Create or update the record of a running job, and return it.
@@ -98,7 +103,6 @@ class AttemptTracker:
                 stored.end_step(step.id, "finished")
             if job.preempted:
                 stored.note_cause(RequeueCause.PREEMPTION)
-                self._choose_files(stored)
 
         return self._documents.change_if_needed(record, update)
 
@@ -140,10 +144,11 @@ class AttemptTracker:
             job = slurm_queue.single_job(record.number)
         is_preempted = job and job.preempted and not is_of_another_job(record, job)
         cause = RequeueCause.PREEMPTION if is_preempted else slurm_queue.cause_of_requeue(record)
+        other_jobs = self._other_jobs(record)
 
         def note_end(stored: SlurmJobRecord) -> None:
             stored.note_cause(cause)
-            self._choose_files(stored)
+            stored.other_jobs = (stored.other_jobs if stored.resumable else {}) | other_jobs
 
         def mark_over(stored: SlurmJobRecord) -> None:
             stored.is_over = True
@@ -165,9 +170,10 @@ class AttemptTracker:
 def enter_attempt(documents: SlurmDocuments, record: SlurmJobRecord, job: SqueueJob) -> SlurmJobRecord:
     """Record that a requeued job runs again. The runner or the script's agent sees that first."""
     cause = slurm_queue.cause_of_requeue(record)
+    queued_at = job.queued + 1 if job.queued else 0  # Slurm drops the fraction of the second
 
     def begin(stored: SlurmJobRecord) -> None:
-        stored.begin_attempt(job.attempt, job.started, job.hostlist, cause)
+        stored.begin_attempt(job.attempt, job.started, job.hostlist, cause, queued_at)
         stored.go_back(attempt_asked_for(job.comment))
 
     return documents.change(record, begin)

@@ -219,6 +219,7 @@ class JobRequeuer:
                 for step in alive
             }
         )
+        self._note_exits(record, surveys)
         steps = []
         for step in noticed:
             save = record.saves[step.step]
@@ -231,6 +232,18 @@ class JobRequeuer:
             )
         decision = after_saves(steps, others_need_grace_time=others_need_grace_time, now=runtime.time())
         return RequeueDecision.WAIT if lacks_save and decision is RequeueDecision.LEAVE else decision
+
+    def _note_exits(self, record: SlurmJobRecord, surveys: Mapping[str, StepSurvey]) -> None:
+        now = runtime.time()
+        exited = [step for step, survey in surveys.items() if survey.has_exited]
+
+        def edit(stored: SlurmJobRecord) -> None:
+            for step, save in stored.saves.items():
+                if step in exited and not save.exited_by:
+                    save.exited_by = now
+
+        with dropping(CwError):  # the requeue matters more
+            self._documents.change_if_needed(record, edit)
 
     def _survey(self, nodes_by_step: Mapping[str, Sequence[str]]) -> dict[str, StepSurvey]:
         assert self._settings.cluster is not None

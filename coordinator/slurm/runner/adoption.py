@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import count
+from itertools import count, islice
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_ADOPT, AdoptTa
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.records.slurm import step_variables
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule
 from cw_snapshot.coordinator.records.slurm.job_record import (
@@ -52,7 +53,7 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _ASK_AGAIN_SECONDS = 20
 _TRANSIENT_REASONS = (
-    "piped-output",
+    *reasons.OF_OUTPUT,
     "no-agent",
     reasons.BETWEEN_STEPS,
     "tasks-ended",
@@ -67,6 +68,8 @@ _TRANSIENT_REASONS = (
 )
 """The reasons against protecting a step that may go away, so that its nodes are asked again."""
 _JOBS_AT_ONCE = 16
+_MOST_LOGS = 16
+"""How many of a step's logs are recorded. A restore also gets all those of the new attempt."""
 _SCRIPT_START_SECONDS = 3
 """Most scripts reach their first srun within this time, and would be adopted only to be given up."""
 
@@ -123,14 +126,13 @@ class StepAdopter:
         prefix = id_prefix(cluster_name)
 
         def review_job(selected: SelectedJob, steps: Sequence[str]) -> None:
-            script_reason = surveys[f"{selected.job.number}.{BATCH}"].reason
+            script = surveys[f"{selected.job.number}.{BATCH}"]
             for step in steps:
                 name = f"{selected.job.number}.{step}"
-                if script_reason and script_reason.code == "piped-output":
-                    surveys[name].reason = surveys[name].reason or script_reason
+                _add_output_of_script(surveys[name], script)
                 with isolate_job_errors(f"{name} of Slurm", self._log):
                     # A step that somebody has started from outside, to look at the job, is not the script's.
-                    if step != BATCH and (surveys[name].tasks or script_reason):
+                    if step != BATCH and (surveys[name].tasks or script.reason):
                         self._abandon_script(selected)
                     self._review(selected, step, surveys[name], cluster, prefix + name)
 
@@ -254,7 +256,9 @@ class StepAdopter:
             folder=first_task["folder"],
             layout=survey.layout if gpu else "",
             variables=first_task["variables"],
+            each_variable="" if step == BATCH else step_variables.pack(first_task["each_variable"]),
             dates=first_task["dates"],
+            logs=dict(islice(survey.logs.items(), _MOST_LOGS)),
         )
         containers.note_container(protected_step, first_task, selected.job.nodes)
         record = ClusterJob(
@@ -303,6 +307,14 @@ def give_up_step(
     if job and not job.stopped and all(other.id != step.id for other in record.unfinished):
         jobs.mark_stopped(job)
     return record
+
+
+def _add_output_of_script(step: StepSurvey, script: StepSurvey) -> None:
+    """Complete a step's survey with where its srun sends the output."""
+    step.logs = script.logs | step.logs
+    has_no_reason = step.reason is None or step.reason.code == "no-plugin"
+    if has_no_reason and script.reason and script.reason.code in reasons.OF_OUTPUT:
+        step.reason = script.reason
 
 
 def _is_half_adopted(job: ClusterJob, record: SlurmJobRecord) -> bool:

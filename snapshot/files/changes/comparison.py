@@ -59,7 +59,7 @@ class FootprintComparison:
         self._root = root
         self._gap = gap
         self._nodes = nodes
-        self._logs = logs
+        self._logs = set(logs)
         self._harmless = footprint.harmless_files(recorded)
         self._has_run_on = gap.has_lost_work or recorded["may_write_later"]
         self._local_devices = devices_below(root, NODE_LOCAL)
@@ -77,7 +77,7 @@ class FootprintComparison:
                 self._add(path, "this node lacks the folder")
         for folder in sorted(self._recorded["folders"], key=lambda folder: folder["path"]):
             self._compared[folder["path"]] = self._compare(folder)
-        return [change for path, change in self._changes.items() if path not in self._logs]
+        return [change for path, change in self._changes.items() if not harmless.is_listed(path, self._logs)]
 
     def _add(
         self, path: str, what: str, inode: int = 0, *, in_queue: bool = False, is_folder: bool = False

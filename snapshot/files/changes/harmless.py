@@ -51,6 +51,8 @@ _FMS_CHECKPOINT = re.compile(r"/checkpoints/step_\d+_ckp$")
 """Matches the path of one checkpoint of fms-fsdp."""
 _POINTERS = ("latest", "last", "best", "last_checkpoint", "latest_checkpointed_iteration.txt")
 _TABLES = ("metrics.csv", "summary.csv", "progress.txt")
+_LONG_NUMBER = re.compile(r"\d{4,}")
+_NUMBER = re.compile(r"\d+")
 _MARKERS = (("CACHEDIR.TAG",), ("pyvenv.cfg",), ("conda-meta",), ("config", "packs", "snapshots"))
 """The entries by which a cache, an environment of Python or conda, and a repository of ours are known."""
 
@@ -64,9 +66,7 @@ class HarmlessFiles:
     """
 
     def __init__(self, declared: Sequence[str] = (), tops: Collection[str] = (), home: str = "") -> None:
-        patterns = [pattern.rstrip("/").removeprefix("./") for pattern in declared]
-        patterns += [f"*/{pattern}" for pattern in patterns if not pattern.startswith("/")]
-        self._declared = re.compile("|".join(map(fnmatch.translate, patterns))) if patterns else None
+        self._declared = _compiled(declared)
         self._tops = tops
         self._home = home
 
@@ -122,6 +122,37 @@ def _is_harmless_file(folder: str, name: str) -> bool:
     if not _HAS_WEIGHTS.search(name):
         return False
     return bool(_WEIGHTS_STEM.search(name) or _CHECKPOINT_WORD.search(f"{_name_of(folder)}/{name}"))
+
+
+def with_any_numbers(path: str) -> str:
+    """Return a pattern for `is_listed`, in which each number in a log's name may be another.
+
+    A job's id may only be another long number, since `%j.txt` must not stand for `1.txt`.
+    """
+    folder, _, name = path.rpartition("/")
+    if not _LONG_NUMBER.search(name):
+        return path
+    return f"{folder}/{_NUMBER.sub('#', _LONG_NUMBER.sub('##', name))}"
+
+
+def is_listed(path: str, logs: Collection[str]) -> bool:
+    """:param logs: paths and results of `with_any_numbers`, or only their last parts."""
+    forms = (path, with_any_numbers(path)) if logs else ()
+    return any(form in logs or _name_of(form) in logs for form in forms)
+
+
+def is_declared(path: str, value: str) -> bool:
+    """Return whether this value of `VARIABLE` makes a file harmless, or a folder above it."""
+    declared = _compiled([pattern.strip() for pattern in value.split(":") if pattern.strip()])
+    while declared and path.count("/") > 1 and not declared.match(path):
+        path = dirname(path)
+    return bool(declared and declared.match(path))
+
+
+def _compiled(declared: Sequence[str]) -> re.Pattern[str] | None:
+    patterns = [pattern.rstrip("/").removeprefix("./") for pattern in declared]
+    patterns += [f"*/{pattern}" for pattern in patterns if not pattern.startswith("/")]
+    return re.compile("|".join(map(fnmatch.translate, patterns))) if patterns else None
 
 
 def awaits_checkpoints(folder: str) -> bool:

@@ -30,7 +30,7 @@ class RestartSetting:
     nodes: Sequence[str] = ()
     """The job's new nodes, as for `listing.without_nodes`."""
     logs: Sequence[str] = ()
-    """The files to which a scheduler writes the job's output."""
+    """The files to which a scheduler writes the job's output, as for `harmless.is_listed`."""
 
 
 def tree_changes(

@@ -49,10 +49,12 @@ class JobGap:
     """A time by which the job had ended."""
     restarted_at: float = math.inf
     has_lost_work: bool = True
+    queued_at: float = 0
+    """A time by which its script had ended too, which may change files after the job's end."""
 
     def is_in_queue(self, moment: float, *, is_local: bool) -> bool:
         margin = 0.0 if is_local else _CLOCK_SKEW
-        return self.ended_at + margin < moment < self.restarted_at - margin
+        return max(self.ended_at, self.queued_at) + margin < moment < self.restarted_at - margin
 
 
 class FileChange(TypedDict):

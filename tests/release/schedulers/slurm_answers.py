@@ -99,6 +99,7 @@ class SlurmNode:
             "command": facts.command,
             "folder": variables["PWD"],
             "variables": digest_of_variables(variables),
+            "each_variable": {"ANY": "change"},  # no release has recorded these
             "dates": "",
             "withholds_exit": False,
         }
@@ -126,6 +127,7 @@ def _stand_ins(node: SlurmNode, now: float) -> Iterator[None]:
         (runtime, "time", lambda: now),
         (slurm_queue, "single_job", node.squeue),
         (slurm_client, "run", lambda *_: SimpleNamespace(stdout="NodeName=n1 State=IDLE BootTime=1")),
+        (slurm_queue, "rows", lambda *_: []),
         (CallingTask, "of", lambda *_: node.caller),
         (on_begin, "wrapped_task", lambda _: node.task()),
         (on_begin, "_run_restorer", lambda *_: None),

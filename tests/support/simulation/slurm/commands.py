@@ -42,6 +42,7 @@ def _fields_of(job: SlurmJob) -> dict[str, object]:
         "AllocNodes": "login",
         "AllocSID": job.submit_session,
         "ReqNodes": "",
+        "WorkDir": f"/home/alice/{job.number}",
         "Comment": "(null)",
         "tres-alloc": f"cpu={job.copy.kind.ranks}",
         "tres-per-node": "N/A",

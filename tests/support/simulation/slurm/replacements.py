@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
 from cw_snapshot.coordinator.slurm import node as slurm_node
 from cw_snapshot.coordinator.slurm.node import tasks
 from cw_snapshot.coordinator.slurm.node.caller import SingleFlightCache
+from cw_snapshot.coordinator.slurm.node.outputs import StepOutputs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.runtimes.container import SLURM, Container
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
@@ -130,6 +131,7 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.slurm.node.containers:has_own_paths": _returning(False),
         "coordinator.slurm.node.containers:has_writable_image": _returning(False),
         "coordinator.slurm.node.connections:leaving": _returning([]),
+        "coordinator.slurm.node.outputs:find": lambda *_, **__: StepOutputs(),
         "coordinator.slurm.node.obstacles:of_wrapped": _obstacle,
         "coordinator.node.phases.container_limits:ContainerLimits": _returning(no_limits),
         "coordinator.node.jobs.start_checks:in_container": _no_findings,

@@ -54,8 +54,10 @@ def test_a_stopped_job_is_requeued_at_once_and_once(site):
 
 def test_a_saved_job_is_requeued_when_its_handler_has_finished(site):
     assert advance(site, SaveStage.SIGNALLED) == "waits"
+    assert not site.record.saves["0"].exited_by
     site.task["state"] = "exited"
     assert advance(site) == "requeued"
+    assert site.record.saves["0"].exited_by == site.now
 
 
 def test_a_saved_job_is_requeued_just_before_slurm_would_cancel_it(site):

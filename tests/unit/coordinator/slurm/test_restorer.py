@@ -5,6 +5,7 @@ The records, the repository and `resume_job` are real. Only the tasks and the re
 
 from __future__ import annotations
 
+import math
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -20,15 +21,25 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.operations.failures import RestoreAbortedError, RestoreInDoubtError
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.records.recovery_history import read_recoveries
-from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepStartDecision
+from cw_snapshot.coordinator.records.slurm.job_record import (
+    RequeueCause,
+    SlurmJobRecord,
+    StepSave,
+    StepStartDecision,
+)
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.recovery.resume import cached
 from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
 from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
+from cw_snapshot.coordinator.schedulers.slurm_queue import JobPlace
 from cw_snapshot.coordinator.slurm.node import on_begin, restorer
+from cw_snapshot.coordinator.slurm.rules.attempts import AttemptTracker, enter_attempt
 from cw_snapshot.errors.versions import VersionDiffersError
+from cw_snapshot.snapshot.files.changes.harmless import is_listed, with_any_numbers
 from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
 from cw_snapshot.snapshot.restore.errors import SnapshotIncompleteError
 from cw_snapshot.storage.backends.directory import DirectoryBackend
@@ -68,9 +79,9 @@ class RequeuedStep(RecordedJob):
         monkeypatch.setattr(runtime, "monotonic", lambda: self.now)
         monkeypatch.setattr(runtime, "sleep", lambda seconds: setattr(self, "now", self.now + seconds))
 
-    def take(self, at: float) -> str:
+    def take(self, at: float, **take) -> str:
         created = datetime.fromtimestamp(at, UTC)
-        summary = {"owner": "uid:1000"}
+        summary = {"owner": "uid:1000", "take": take}
         return self.repository.commit(
             job=STEP_ID, incarnation=0, nodes=[], summary=summary, now=created
         ).snapshot
@@ -78,6 +89,7 @@ class RequeuedStep(RecordedJob):
     def _restore(self, request, *_):
         assert self.record.starts["0"].outcome == "restoring"
         self.tried.append(request.snapshot.snapshot)
+        self.request = request
         if request.yields_to_checkpoint:
             raise RemoteError(error_document(OwnCheckpointIsNewerError(path="/out/last.ckpt")), "n0")
         if request.before_changes:
@@ -92,9 +104,12 @@ class RequeuedStep(RecordedJob):
             record.begin_attempt(1, requeued_at, "n[0-1]", cause)
             record.steps[0].last_end = last_end
             record.steps[0].ended_at = ended_at
-            record.starts["0"] = StepStartDecision("waiting", STEP_ID)
 
         self.change(requeue)
+        return self.run()
+
+    def run(self) -> StepStartDecision:
+        self.change(lambda record: record.starts.update({"0": StepStartDecision("waiting", STEP_ID)}))
         settings = replace(self.settings, cluster=self.cluster_file)
         restorer.StepRestorer(settings, self.documents, self.record, "0").run(60)
         return self.record.starts["0"]
@@ -242,3 +257,73 @@ def test_a_cached_save_on_a_node_of_another_version_is_waited_for(step, monkeypa
     assert step.resume(replace(SAVED, is_cached=True), ended_at=TAKEN + 50).outcome == "resumed"
     assert step.tried == [step.save]
     assert step.outcomes() == [("resumed", "preemption")]
+
+
+def requeue(step, attempt, queued, started):
+    job = replace(step.job, attempt=attempt, queued=queued, started=started, preempted=0)
+    enter_attempt(step.documents, step.record, job)
+
+
+@pytest.mark.parametrize(
+    ("stage", "exited_by", "ended_by"),
+    [(SaveStage.STOPPED, 0, 910), (SaveStage.SIGNALLED, 930, 930), (SaveStage.SIGNALLED, 0, 951)],
+)
+def test_the_restore_learns_when_the_step_and_its_script_have_ended(step, stage, exited_by, ended_by):
+    step.take(920, paused_at=910, pause_seconds=None)
+    save = StepSave(SaveState(StopNotice(905, 1000), stage), "fleet", "preemption", exited_by=exited_by)
+    step.change(lambda record: record.saves.update({"0": save}))
+    step.change(lambda record: record.note_cause(RequeueCause.PREEMPTION))
+    requeue(step, 1, queued=950, started=1000)
+    assert step.run().outcome == "resumed"
+    assert (step.request.ended_by, step.request.queued_at, step.request.restarted_at) == (ended_by, 951, 1000)
+
+
+@pytest.mark.parametrize(("has_begun", "restarted_at"), [(True, 960), (False, 1000)])
+def test_the_wait_in_the_queue_ends_with_the_first_start_of_the_script(step, has_begun, restarted_at):
+    step.change(lambda record: record.note_cause(RequeueCause.NODE_FAILURE))
+    requeue(step, 1, queued=950, started=960)
+    step.change(lambda record: record.note_cause(RequeueCause.PREEMPTION))
+    step.change(lambda record: setattr(record, "has_begun", has_begun))
+    requeue(step, 2, queued=980, started=1000)
+    assert step.run().outcome == "resumed"
+    assert (step.request.queued_at, step.request.restarted_at) == (951, restarted_at)
+
+
+def test_the_restore_learns_of_jobs_that_only_slurm_knows_or_has_known(step):
+    step.documents.create(SlurmJobRecord(9, 1000, steps=step.record.steps))
+    running = {7: "/own", 8: "/forgotten", 9: "/recorded"}
+    step.places = [JobPlace(number, folder, math.inf) for number, folder in running.items()]
+    step.change(lambda record: record.note_cause(RequeueCause.NODE_FAILURE))
+    tracker = AttemptTracker(step.documents, MagicMock(), pytest.fail)
+    tracker.note_queue([replace(step.job, number=8)], {})
+    tracker._close_attempt(step.record, None)
+
+    step.places = [JobPlace(10, "/ended", TAKEN + 50), JobPlace(11, "/earlier", TAKEN - 50)]
+    assert step.resume(LastEnd()).outcome == "resumed"
+    folders = {name: job["working"] for name, job in step.request.other_jobs.items()}
+    assert folders == {"8 of Slurm": ["/forgotten"], "10 of Slurm": ["/ended"]}
+
+
+@pytest.mark.parametrize(("size", "outcome"), [(41, "resumed"), (40, "anew"), (0, "anew")])
+def test_a_file_that_is_only_presumed_to_be_a_log_must_have_grown(step, size, outcome):
+    step.change(lambda record: record.steps[0].logs.update({"/all.txt": 40, "/old.txt": -1}))
+    step.survey.logs = {"/all.txt": size, "/new.txt": -1}
+    start = step.resume(SAVED)
+    assert start.outcome == outcome
+    if outcome == "resumed":
+        assert sorted(step.request.logs) == ["/all.txt", "/new.txt", "/old.txt"]
+    else:
+        assert "emptied /all.txt" in start.why
+
+
+def test_a_step_that_was_adopted_although_its_output_fills_results_starts_from_the_top(step):
+    step.survey.reason = UnprotectedReason("output", "/results.csv")
+    assert step.resume(SAVED).why == "its output goes to /results.csv, which is no log"
+
+
+@pytest.mark.parametrize("has_own_paths", [False, True])
+def test_a_container_may_have_a_log_in_another_folder(step, has_own_paths):
+    step.survey.tasks[0]["has_own_paths"] = has_own_paths
+    step.survey.logs = {with_any_numbers("/home/ada/out-4711-0.txt"): -1}
+    step.resume(SAVED)
+    assert is_listed("/workspace/out-4711-3.txt", step.request.logs) == has_own_paths
