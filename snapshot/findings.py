@@ -19,6 +19,8 @@ time. Such a snapshot counts as not restorable.
 """
 HALF_WRITTEN = "half-written"
 """The code of findings that say the job was taken in the middle of a save."""
+DATABASE = "database"
+"""The code of findings about an open database that the job writes. Their evidence is a path."""
 _MAX_EVIDENCE = 3
 """How many pieces of evidence are shown when identical findings are merged; 512 ranks would list 512
 descriptors.

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree
 from cw_snapshot.coordinator.protocol.messages.take import PredictionJson, TakenTree, TreeReportJson
+from cw_snapshot.coordinator.records.operation_types import FileForecastJson
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 if TYPE_CHECKING:
@@ -117,6 +118,7 @@ class TakeReport:
     """Whether the snapshot is a save that only the caches have so far. Their agents will make it durable."""
     gpu_kinds: list[str] = field(default_factory=list)
     """The drivers and GPU models that an unchanged job uses."""
+    file_forecast: FileForecastJson | None = None
     stopped_job: bool = False
     retries: list[dict[str, str]] = field(default_factory=list)
     """The error `code` and `message` of each earlier attempt at this take that failed and was repeated."""
@@ -163,6 +165,13 @@ class TakeReport:
             return {}
         return {key: sum(tree_stats[key] for tree_stats in stats) for key in stats[0]}
 
+    def add_finding(self, finding: Finding) -> None:
+        """Add a finding about the whole job. In a cluster it is listed with the first tree."""
+        if self.local:
+            self.local.findings.append(finding)
+        else:
+            next(iter(self.node_facts.values()))["findings"].append(finding.to_json())
+
     def warn(self, code: str, text: str) -> None:
         """Add a warning: to the findings for a job on this machine, and to the notes for a job in a
         cluster.
@@ -184,6 +193,8 @@ class TakeReport:
             common["caches_keep_saves"] = True
         if self.gpu_kinds:
             common["gpu_kinds"] = self.gpu_kinds
+        if self.file_forecast:
+            common["file_forecast"] = self.file_forecast
         if self.local:
             if self.recoverable_seconds:
                 common["recoverable_seconds"] = self.recoverable_seconds

@@ -42,6 +42,7 @@ from cw_snapshot.coordinator.operations.commits.previous import (
 )
 from cw_snapshot.coordinator.operations.containers import note_snapshot_of_run, old_tree
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
+from cw_snapshot.coordinator.operations.files import forecast
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import collisions_in_place, participant_names
 from cw_snapshot.coordinator.operations.reports import TakePlan, TakeReport
@@ -238,6 +239,7 @@ def _take(
         # With `--mirror`, nodes keep copies of each other's training state. The command that started or moved
         # the job may have died before it set that up.
         report.notes += executor.set_up_mirror(request.job)
+        _add_file_forecast(executor, repository, done, steps.build_commit_once(), report)
     else:
         _finish_stop(request, executor, done, report)
         if cached_save and report.awaits_upload:
@@ -247,6 +249,18 @@ def _take(
             caches.drop_older()
     for remark in notes_of_take(repository, request.job, report.snapshot):
         report.warn("clocks", remark)
+
+
+def _add_file_forecast(
+    executor: Executor, repository: Repository, done: OperationResult, commit: Commit, report: TakeReport
+) -> None:
+    stored = done.results(take_messages.PAGES)
+    trees = [stored[name]["forecast"] for name in report.node_facts if "forecast" in stored[name]]
+    if trees:
+        other_jobs = partial(forecast.look_up_others, commit, executor.store, repository)
+        report.file_forecast = forecast.job_forecast(trees, other_jobs, forecast.slurm_logs(commit))
+        for warning in forecast.warnings_of(report.file_forecast):
+            report.add_finding(warning)
 
 
 def _note_commit_in_caches(caches: Replication, request: TakeRequest, report: TakeReport) -> None:
@@ -437,7 +451,7 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     findings = executor.filter_findings(request.job, all_findings)
     for name in names:
         facts = {**opened[name], **stored[name], "findings": findings[name]}
-        report.node_facts[name] = cast(TakenTree, _without(facts, "share", "unmarked_after"))
+        report.node_facts[name] = cast(TakenTree, _without(facts, "share", "unmarked_after", "forecast"))
         resumed = _pause_end(done, name)
         report.node_times[name] = resumed["times"]
         if report.local is None:  # a local report has these notes among its findings

@@ -41,6 +41,7 @@ from cw_snapshot.coordinator.records.leader import TERM, NotLeaderError
 from cw_snapshot.coordinator.records.operation_types import OperationResultJson, TakeReportJson
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.snapshot.files.changes.harmless import VARIABLE
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, Finding, label, merge_similar
 from cw_snapshot.snapshot.gpu.offer import COSTS
 from cw_snapshot.storage.catalog.owners import latest
@@ -85,6 +86,9 @@ def _refusal_in(report: OperationResultJson) -> str:
         for tree, facts in cast("TakeReportJson", report).get("node_facts", {}).items()
         if "needs_node" in facts
     ]
+    unlisted = cast("TakeReportJson", report).get("file_forecast", {}).get("unlisted")
+    if unlisted:
+        obstacles.append(f"{unlisted} could not be listed; keep fewer files there, or name it in {VARIABLE}")
     return obstacles[0][:_LONGEST_REFUSAL] if obstacles else ""
 
 
@@ -282,6 +286,7 @@ class CommandTaskExecutor(TaskExecutor):
         stats.record_caching(take.get("recoverable_seconds") if take.get("caches_keep_saves") else None)
         stats.gpu_kinds = take.get("gpu_kinds", [])
         stats.refusal = _refusal_in(report)
+        stats.changing_files = stats.changing_files.after_take(take.get("file_forecast", {}))
         costs = (finding["what"] for finding in report.get("findings", []) if finding["code"] == COSTS)
         stats.gpu_costs = max(costs, key=len, default="")
         phases = {

@@ -6,7 +6,7 @@ Any field of a file may be missing: an unreadable file counts as empty, and olde
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson, ProcessIdentity, WriteStatsJson
 
@@ -61,6 +61,19 @@ class OperationResultJson(TypedDict, total=False):
     same_step: ReplayResultJson | None
 
 
+class FileForecastJson(TypedDict, total=False):
+    """Which files would keep a job from resuming, if it goes on as it has since its previous take."""
+
+    change: str
+    """A file, and what happens to it."""
+    database: str
+    """A file of an open database that the job writes."""
+    unlisted: str
+    """A folder that could not be listed. It refuses this snapshot even if the job changes nothing more."""
+    other_jobs: Literal["known", "unknown"]
+    """Only if `change` depends on where the owner's other jobs write: whether the take has found that out."""
+
+
 class TakeReportJson(OperationResultJson, total=False):
     """On one machine, the report also has the fields of a `TreeReportJson`."""
 
@@ -69,6 +82,7 @@ class TakeReportJson(OperationResultJson, total=False):
     recoverable_seconds: float | None
     caches_keep_saves: bool
     gpu_kinds: list[str]
+    file_forecast: FileForecastJson
     processes: int
     stopped_job: bool
     communicators: str | None

@@ -40,7 +40,14 @@ from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
-from cw_snapshot.snapshot.findings import HALF_WRITTEN, LEFT_BEHIND, NOT_RESTORABLE, Finding, Severity
+from cw_snapshot.snapshot.findings import (
+    DATABASE,
+    HALF_WRITTEN,
+    LEFT_BEHIND,
+    NOT_RESTORABLE,
+    Finding,
+    Severity,
+)
 from cw_snapshot.snapshot.images.metadata import describe, platform_info
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, open_path, stat_path
@@ -49,7 +56,7 @@ from cw_snapshot.snapshot.preflight import access_findings, live_files
 from cw_snapshot.snapshot.preflight.machine.machine_checks import check_forced_writes
 from cw_snapshot.snapshot.runtimes import lookup
 
-_IDLE_SQLITE = "database:idle"
+_IDLE_SQLITE = f"{DATABASE}:idle"
 """The key under which the text of the warning about an open but idle SQLite database is kept. Users see the
 finding code `database`.
 """
@@ -73,7 +80,7 @@ _WARNINGS = {
         "a take stores 512 MiB of such files. If the job will delete the file, use smaller shards, or load "
         "the checkpoint without mmap",
     ),
-    "database": (
+    DATABASE: (
         "the job has a database open: a restore is refused once the database has changed",
         "take it with --stop",
     ),
@@ -226,7 +233,7 @@ def _check_later_writes(
     # A restore can undo later writes if it has a copy of the file, or only needs to cut off its end.
     can_be_rewound = record.carried or record.append
     if kind is FileKind.DATABASE:
-        yield "database", record.path
+        yield DATABASE, record.path
     elif kind is FileKind.IDLE_SQLITE:
         yield _IDLE_SQLITE, record.path
     elif _is_being_saved(record, kind):

@@ -39,6 +39,7 @@ from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.changes import footprint
+from cw_snapshot.snapshot.files.changes.forecast import TakenWrites
 from cw_snapshot.snapshot.files.changes.take import FootprintScope, TakenFootprint
 from cw_snapshot.snapshot.files.changes.tops import JobPaths, job_paths
 from cw_snapshot.snapshot.files.container import standby_libraries
@@ -46,7 +47,7 @@ from cw_snapshot.snapshot.files.container.areas import is_unchanged_job, is_wrap
 from cw_snapshot.snapshot.files.container.changes_take import ChangesNotCarriedError, TakenChanges
 from cw_snapshot.snapshot.files.container.volumes.take import KnownPaths
 from cw_snapshot.snapshot.files.contents import FileContents
-from cw_snapshot.snapshot.files.descriptors import folder_positions
+from cw_snapshot.snapshot.files.descriptors import folder_positions, needs
 from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY
 from cw_snapshot.snapshot.files.later.folders import VARIABLES_KEY
@@ -65,7 +66,7 @@ from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY, enviro
 from cw_snapshot.snapshot.files.temporary.memory_search import NameSearch
 from cw_snapshot.snapshot.files.temporary.selection import MOST_BYTES
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
-from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.findings import DATABASE, Finding
 from cw_snapshot.snapshot.images.metadata import privileges
 from cw_snapshot.snapshot.images.metadata.describe import RootProcessInfo
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, has_nodes_files
@@ -417,6 +418,21 @@ class TakenFiles:
                 self._container_records
             )
         return findings + self._findings + self.temporary.findings
+
+    def writes(self, images: Path, job: RootProcessInfo, findings: Iterable[Finding]) -> TakenWrites:
+        """Return the facts for a forecast. The take has a footprint, and `findings` from :meth:`complete`."""
+        assert self.footprint is not None and self._scope is not None
+        container = self._container_writes
+        return TakenWrites(
+            job.started,
+            self.footprint.written,
+            held=[record for record in self.records if record.writable],
+            outputs=outputs_of(job.stdio),
+            databases={finding.evidence for finding in findings if finding.code == DATABASE},
+            locked=[lock.path for lock in needs.from_images(images).locks if lock.write],
+            is_stored=lambda path: container is not None and container.stays_behind(path),
+            only_local=self._scope.only_local,
+        )
 
     def capture_changes(
         self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootProcessInfo

@@ -34,6 +34,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.containers.namespaces import root_of
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.files.changes.forecast import TakenWrites
 from cw_snapshot.snapshot.files.changes.take import FootprintScope
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.descriptors import image_findings, needs
@@ -583,6 +584,11 @@ class TreeTake:
             },
             self._images,
         )
+
+    def writes(self) -> TakenWrites:
+        """After :meth:`metadata` with a footprint, return what the take has seen of the tree's writes."""
+        assert self._root_facts is not None
+        return self._files.writes(self._images, self._root_facts, self.notes)
 
     def kill(self) -> None:
         """Kill the stopped job, whose snapshot is durable."""

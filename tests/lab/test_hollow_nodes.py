@@ -22,7 +22,7 @@ STEPS = ("run", "ps", "take", "migrate", "recover")
 EXPLAINED = re.compile(
     r"""
     # What describes one job's processes and files.
-      \.(environment|metadata|findings|sockets)\. | ^migrate.*\.outline\. | \.nproc_per_node$
+      \.(environment|metadata|findings|forecast|sockets)\. | ^migrate.*\.outline\. | \.nproc_per_node$
     # The real job's working directory is a temporary folder.
     | \.needs_node$
     # Real ranks may happen to stand at one call, and a real survivor may have crashed.

@@ -83,6 +83,20 @@ def test_a_changed_closed_file_refuses_the_restore_until_a_person_overrides_that
     assert f"{lasting}/rows.csv" in finish(engine, "--files", "rewind").err
 
 
+def test_a_take_warns_of_a_closed_file_that_has_changed_since_the_previous_one(engine, lasting):
+    def warnings():
+        return [(finding["code"], finding["evidence"]) for finding in engine.take("job")["findings"]]
+
+    (lasting / "job.py").write_text(JOB)
+    engine.job("job", [PYTHON, "job.py", *CLOSED_ROWS], cwd=lasting)
+    eventually("it waits", lambda: "at-3" in engine.log("job"))
+    engine.take("job")
+    assert warnings() == []
+    (lasting / "at-3.log").touch()
+    eventually("it has gone on", lambda: "at-6" in engine.log("job"))
+    assert warnings() == [("changing-files", f"{lasting}/rows.csv: it was written and closed")]
+
+
 def test_the_owner_declares_a_file_harmless(engine, lasting, lose_work):
     lose_work(*CLOSED_ROWS, "env", "CW_HARMLESS_FILES=samples:*.csv")
 

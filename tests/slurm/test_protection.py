@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 from contextlib import suppress
 from tempfile import NamedTemporaryFile
@@ -86,6 +87,32 @@ def test_only_jobs_that_would_resume_are_protected_and_each_owner_sees_only_thei
     assert (setback["job"], setback["outcome"]) == (f"slurm-test-{colliding}.0", "not-saved")
     outcomes = json.loads(site.type("cw-snapshot cluster savings --json"))["outcomes"]
     assert {"outcome": "not-saved", "cause": "take-failed", "count": 1} in outcomes
+
+
+def test_a_job_that_keeps_changing_a_closed_file_is_shown_with_it(site):
+    def submit(name, script, *options):
+        folder = site.home / name
+        folder.mkdir()
+        shutil.chown(folder, USER)
+        return site.submit(script, f"--chdir={folder}", *options)
+
+    site.write_policy(start_after="5s")
+    loop = "while :; do echo row {}; sleep 0.2; done".format
+    appends = f"srun bash -c '{loop('>>rows.csv')}'"
+    closed = submit("closed", appends, "--nodelist=n1")
+    declared = submit("declared", f"CW_HARMLESS_FILES='*.csv' {appends}", "--nodelist=n1")
+    # Only the first tree lists the folder. It sees the second one's open file, and Slurm's output.
+    holds = f"srun bash -c 'echo >config.json; exec 9>rank-$SLURM_PROCID.csv; {loop('>&9; echo step')}'"
+    healthy = submit("healthy", holds, "--nodelist=n[2-3]", "-N2", "--output=output-%j.txt")
+    expected = {closed: "changing-files", declared: "", healthy: ""}
+    wait_for_reasons(site, expected)
+    assert own_jobs(site, USER) == expected
+
+    (job,) = (job for job in site.status()["fleet"]["jobs"] if job["id"] == closed)
+    assert job["saved_at_notice"] and "closed/rows.csv" in job["evidence"]
+    warned = site.type(f"cw-snapshot take slurm-test-{closed}.0 2>&1")
+    assert "closed/rows.csv" in warned and "CW_HARMLESS_FILES" in warned
+    assert "warning" not in site.type(f"cw-snapshot take slurm-test-{healthy}.0 2>&1")
 
 
 @pytest.mark.slow

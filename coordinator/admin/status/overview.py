@@ -234,7 +234,7 @@ def _redact(facts: StatusFacts, *others: str) -> dict[str, str]:
     for job in jobs:
         texts.update((job.command, job.labels, job.same_step, job.mirror), job.stats.failing.values())
         texts.update(job.stats.public_failure(task) for task in job.stats.failing)
-        texts.add(job.stats.refusal)
+        texts.update((job.stats.refusal, job.stats.changing_files.evidence))
         texts.update(op.text for op in job.operations)
         texts.update(obstacle.message for obstacle in job.obstacles)
         texts.update(finding.evidence for finding in (*job.findings, *job.running_findings))
@@ -243,6 +243,8 @@ def _redact(facts: StatusFacts, *others: str) -> dict[str, str]:
 
     for job in jobs:
         job.stats.refusal = redacted[job.stats.refusal]
+        changing = job.stats.changing_files
+        job.stats.changing_files = replace(changing, evidence=redacted[changing.evidence])
         job.mirror = redacted[job.mirror]
         job.command = redacted[job.command]
         job.labels = redacted[job.labels]

@@ -150,6 +150,7 @@ class KubernetesFleet:
                 stale_at=fresh_until if math.isfinite(fresh_until) else None,  # JSON has no infinity
                 cost=stats.save_cost(),
                 refusal=stats.refusal,
+                changing_file=stats.changing_files.evidence,
                 gpu_costs=stats.gpu_costs,
                 gpu_kinds=None if stats.gpu_kinds is None else tuple(stats.gpu_kinds),
                 stored_bytes=stats.stored_bytes if stats.good else None,

@@ -92,6 +92,7 @@ def _take_status(takes: PodJobTakes, record: PodRunRecord | None) -> TakeStatus:
         takes.cost,
         gpu_costs=takes.gpu_costs,
         gpu_kinds=takes.gpu_kinds,
+        changing_file=takes.changing_file,
     )
 
 

@@ -71,6 +71,8 @@ from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedErr
 from cw_snapshot.snapshot.containers import preflight_checks
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuDiedError
+from cw_snapshot.snapshot.files.changes import footprint
+from cw_snapshot.snapshot.files.changes.forecast import forecast
 from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -465,8 +467,11 @@ class TakeParticipant(Participant):
         node_bound = [finding.evidence for finding in report.findings if finding.variant == NEEDS_NODE]
         if node_bound:
             result["needs_node"] = node_bound[0]
+        metadata = storage.upload.metadata
+        if footprint.KEY in metadata and not self._request.stop:
+            result["forecast"] = forecast(tree_take.writes(), metadata, storage.previous_metadata)
         if self._sends_outline:
-            result["outline"] = self._connections.outline(as_tree_metadata(storage.upload.metadata))
+            result["outline"] = self._connections.outline(as_tree_metadata(metadata))
         return result
 
     def _store_rest(self, storage: TakeStorage) -> ManifestRef:

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.protocol.messages.take import (
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.snapshot.tree_metadata import TreeMetadata, as_tree_metadata
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
@@ -40,9 +41,10 @@ class TakeStorage:
         self._upload: TreeUpload | None = None
         self._is_closed = False
         repository = context.repository()
+        self._known_chunks = _broker(request, repository, context.broker)
         self.writer = tree_writer(
             repository,
-            _broker(request, repository, context.broker),
+            self._known_chunks,
             context.settings,
             lambda stats: context.progress(stats.seen_bytes, self._total_bytes),
             owner,
@@ -55,6 +57,12 @@ class TakeStorage:
     def _total_bytes(self) -> int:
         """The bytes that have been queued for storing so far."""
         return self._files.read_bytes + (self._upload.total if self._upload else 0)
+
+    @property
+    def previous_metadata(self) -> TreeMetadata | None:
+        """That of the tree in the job's previous snapshot, if that could be read."""
+        manifest = self._known_chunks.previous
+        return as_tree_metadata(manifest.metadata) if manifest else None
 
     def _wait_for_group(self) -> None:
         if self._context.group:
@@ -145,7 +153,7 @@ class TakeStorage:
                 self._context.behind().close()
 
 
-def _broker(request: NodeTakeRequest, repository: Repository, shared: ChunkBroker) -> ChunkBroker:
+def _broker(request: NodeTakeRequest, repository: Repository, shared: ChunkBroker) -> KnownChunks:
     """Return the broker that tells the writer which chunks to store.
 
     It skips the chunks that earlier takes have stored, and asks the `shared` broker about the rest.

@@ -10,6 +10,7 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import MOST_PODS
 from cw_snapshot.coordinator.records.protection_switch import SWITCHED_OFF
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import OUT_OF_SERVICE
+from cw_snapshot.snapshot.files.changes import harmless
 
 ReasonTexts = Mapping[str, tuple[str, str]]
 """The reason and the fix, by code."""
@@ -55,6 +56,11 @@ _COMMON_TEXTS = {
     "not-restorable": (
         "a restore would refuse its newest snapshot",
         "remove that cause; the next snapshot is checked again",
+    ),
+    "changing-files": (
+        "only a save at a notice can resume it. After a node's failure it would start from the top, because "
+        "of a file that keeps changing",
+        harmless.ADVICE,
     ),
     CANNOT_RESTORE: (
         "one of its nodes has failed to restore a test process",

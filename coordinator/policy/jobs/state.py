@@ -17,6 +17,7 @@ import msgspec
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.rules import ScheduleSummary, TakeTimes
+from cw_snapshot.coordinator.policy.jobs.changing_files import ChangingFiles
 from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.policy.schedule import due
@@ -76,6 +77,7 @@ class JobStats:
     """When the take of the job's newest snapshot began, in seconds since 1970; 0 if there is none."""
     refusal: str = ""
     """Why a restore would refuse the newest snapshot, as its take has found; empty if it would not."""
+    changing_files: ChangingFiles = field(default_factory=ChangingFiles)
     gpu_costs: str = ""
     """How the NCCL of an unchanged job runs worse than without us, as its last take has found."""
     gpu_kinds: list[str] | None = None
@@ -194,6 +196,7 @@ class JobStats:
             cost=self.save_cost(),
             gpu_costs=self.gpu_costs,
             gpu_kinds=self.gpu_kinds,
+            changing_file=self.changing_files.evidence,
         )
 
     def record_take(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:

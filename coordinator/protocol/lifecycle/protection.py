@@ -43,6 +43,8 @@ class TakeStatus:
     """How its NCCL runs worse than without us, as its last take has found."""
     gpu_kinds: Sequence[str] | None = None
     """Its drivers and GPU models (`gpu_drivers.py`); None until a take has told."""
+    changing_file: str = ""
+    """A file that it keeps changing, and that a restore can't put back (P17)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,8 @@ def protection_of(facts: ProtectionFacts, now: float) -> Protection:
     obstacle = _obstacle(facts)
     is_saved = False if obstacle else _fits(facts.terms, needed)
     reason = obstacle or _why_not_fresh(takes, now) or _why_not_restarted(facts.terms, needed)
+    # Changing files leave the save alone, since a saved job does not go on to change them.
+    reason = reason or _why_files_change(takes, is_saved=is_saved)
     if not facts.has_runner:  # a job's own node still saves it, but no regular take will come
         reason = UnprotectedReason("no-runner")
     return Protection(reason, has_fresh_snapshot, is_saved, needed)
@@ -138,6 +142,15 @@ def _why_not_fresh(takes: Sequence[TakeStatus], now: float) -> UnprotectedReason
     if not takes or not all(take.has_snapshot for take in takes):
         return UnprotectedReason("too-young")
     return None
+
+
+def _why_files_change(takes: Sequence[TakeStatus], *, is_saved: bool | None) -> UnprotectedReason | None:
+    evidence = next((take.changing_file for take in takes if take.changing_file), "")
+    if not evidence:
+        return None
+    if is_saved is False:
+        evidence += "; its grace time is too short for a save"
+    return UnprotectedReason("changing-files", evidence)
 
 
 def _needed_grace(take: TakeStatus, cost: SaveCost, terms: NoticeTerms | None) -> float:

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     ProcessIdentity,
     WriteStatsJson,
 )
+from cw_snapshot.snapshot.files.changes.forecast import TreeForecast
 from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
 from cw_snapshot.snapshot.preflight.prediction.collapse_json import CollapseReportJson
 
@@ -245,6 +246,8 @@ class PagesResult(StoredPages):
     """The findings that were made after the pause, and those that waited for a `PagesInput`."""
     needs_node: NotRequired[str]
     """The evidence of a finding by which every other node would refuse the restore."""
+    forecast: NotRequired[TreeForecast]
+    """Missing with `--stop`."""
 
 
 class TakenTree(PreflightResult, StoredPages):

@@ -302,6 +302,8 @@ class PodJobTakes:
     cost: SaveCost | None = None
     refusal: str = ""
     """Why a restore would refuse its newest snapshot."""
+    changing_file: str = ""
+    """As in `TakeStatus`."""
     gpu_costs: str = ""
     gpu_kinds: tuple[str, ...] | None = None
     stored_bytes: int | None = None

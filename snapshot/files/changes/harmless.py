@@ -16,6 +16,10 @@ from cw_snapshot.snapshot.files.kinds import LOG_NAME, is_checkpoint_folder
 
 VARIABLE = "CW_HARMLESS_FILES"
 """In a job's environment: shell patterns of further harmless files and folders, between colons."""
+ADVICE = (
+    f"if it does no harm to repeat these writes, start the job with the file's name in {VARIABLE}: "
+    "patterns between colons, or `*` if all its work may be repeated"
+)
 CACHE_VARIABLE = re.compile(r"HF_HOME|TORCH_HOME|TORCH_EXTENSIONS_DIR|\w+_CACHE(_(DIR|HOME|PATH|ROOT))?")
 """Matches the name of a variable whose value is the folder of a cache."""
 

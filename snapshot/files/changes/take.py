@@ -85,9 +85,9 @@ class TakenFootprint:
         """The names in some folders, by their paths."""
         self._stopped_ns: int | None = None
         self._tmpdir = ""
-        self.last_write: tuple[str, float] | None = None
-        """After :meth:`record`: the closed file that was written last since the job began, and when, in
-        seconds since 1970. If the job goes on writing such files, it can't resume after a node's death.
+        self.written: dict[str, RecordedEntry] = {}
+        """After :meth:`record`: the files that were written since the job began, and are not harmless.
+        A backdated one has its ctime in place of its mtime.
         """
 
     def list_before_pause(self, job: JobPaths) -> None:
@@ -127,7 +127,7 @@ class TakenFootprint:
         entries = self._access.call(
             lambda: {path: self._entries(path, folder, walked, tops) for path, folder in listings.items()}
         )
-        self._note_last_write(entries, listings, job)
+        self.written = self._written_files(entries, listings)
         places, perhaps = self._places(tops, walked, entries, pids)
         # What has not changed in the second half of the job's life is taken for a data set that it has made.
         recently = (self._began_ns + time.time_ns()) // 2
@@ -279,24 +279,23 @@ class TakenFootprint:
                     digests[path] = " ".join(map(listing.digest_of, variants))
         return digests
 
-    def _note_last_write(
-        self, entries: dict[str, dict[str, RecordedEntry]], listings: dict[str, FolderListing], job: JobPaths
-    ) -> None:
-        held = set(job.written)
-        writes = [
-            (listings[path].entries[name].st_mtime, f"{path}/{name}")
+    def _written_files(
+        self, entries: dict[str, dict[str, RecordedEntry]], listings: dict[str, FolderListing]
+    ) -> dict[str, RecordedEntry]:
+        def with_true_time(path: str, name: str, entry: RecordedEntry) -> RecordedEntry:
+            if entry.is_backdated:
+                return RecordedEntry(entry.size, listings[path].entries[name].st_ctime_ns)
+            return entry
+
+        return {
+            f"{path}/{name}": with_true_time(path, name, entry)
             for path, folder in entries.items()
             for name, entry in folder.items()
             if entry.size >= 0
             and entry.was_written_since(self._began_ns)
-            and name in listings[path].entries
-            and f"{path}/{name}" not in held
             and not harmless.is_pointer(path, name, listings[path].names)
             and not harmless.is_table_of_metrics(path, name, listings[path].names)
-        ]
-        if writes:
-            written_at, path = max(writes)
-            self.last_write = path, written_at
+        }
 
     def _places(
         self,

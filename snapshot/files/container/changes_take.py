@@ -225,6 +225,10 @@ class TakenChanges:
         """
         return path in self._pause_scan.copies and self._areas.is_stored(path)
 
+    def stays_behind(self, path: str) -> bool:
+        """Return whether a path lies where a container on another node finds only the snapshot's files."""
+        return self._areas.is_stored(path) or innermost(path, self._areas.points) in self._volumes.volumes
+
     def with_stat_at_stop(self, record: FileRecord) -> FileRecord:
         """Return the record of a file that the container has written, with the owner, mtime and inode that
         stat(2) showed in the pause.

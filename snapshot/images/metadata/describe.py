@@ -122,6 +122,8 @@ class RootProcessInfo:
     """The pipe through which the job's output goes to cw-init and on to the log file; None if there is none.
     :attr:`stdio` names the log file in place of this pipe.
     """
+    started: float = 0
+    """When this incarnation started, in seconds since 1970."""
 
 
 def root_process_info(root: TreeProcess) -> RootProcessInfo:
@@ -143,6 +145,7 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
     since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")
     began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
     began -= 0.02  # file times lag the clock by up to a tick (time(7))
+    started = began
     # Only a restored job's cw-init has `BEGAN` and `_TEMPORARY`. For other jobs, parsing them fails.
     with suppress(ValueError):
         began = min(began, int(_environment_variable(stat.ppid, BEGAN)))
@@ -162,7 +165,7 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
     )
     cgroups = cgroup_files.of_processes([root.pid])
     return RootProcessInfo(
-        stat.session != root.pid, stdio, began, uid, shared_folders, cgroups, tuple(given), log
+        stat.session != root.pid, stdio, began, uid, shared_folders, cgroups, tuple(given), log, started
     )
 
 

@@ -57,7 +57,7 @@ class ShapeJob:
         (self.folder / "job.sh").write_text(f"#!/bin/bash\n#SBATCH {shape.options}\n{shape.script}\n")
         places = (f"--chdir={self.folder}", f"--output={site.home}/{self.folder.name}.out")
         self.id = site.as_user(
-            *("env", *map("=".join, variables.items())),
+            *("env", "CW_HARMLESS_FILES=steps", *map("=".join, variables.items())),
             *("sbatch", "--parsable", "--mem=1500M", f"--job-name={self.folder.name}", *places, *options),
             self.folder / "job.sh",
         ).strip()

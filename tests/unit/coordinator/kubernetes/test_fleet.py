@@ -82,6 +82,7 @@ def test_the_driver_and_the_runner_read_a_policy_alike(fields, code):
         ("takes-fail", {}, {"failure": "no room"}, "n0 n1"),
         ("overdue", {}, {"stale_at": NOW - 1}, "n0 n1"),
         ("not-restorable", {}, {"refusal": "a file is gone"}, "n0 n1"),
+        ("changing-files", {}, {"changing_file": "/data/rows.csv"}, "n0 n1"),
         ("no-runner", {}, {"at": 0}, "n0 n1"),
         ("not-adopted", {"state": "starting"}, {}, "n0 n1"),
         ("resuming", {"census": PodCensus(NOW)}, {}, "n0 n1"),

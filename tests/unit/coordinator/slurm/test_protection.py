@@ -18,6 +18,7 @@ from cw_snapshot.cli.status_page.terminal import print_overview
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
 from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
+from cw_snapshot.coordinator.policy.jobs.changing_files import ChangingFiles
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
 from cw_snapshot.coordinator.policy.tasks import _refusal_in
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveStage, SaveState, StopNotice
@@ -116,12 +117,24 @@ def test_the_terminal_and_the_page_name_the_grace_and_the_setbacks(recorded, cap
         assert "not saved at 1970-01-01 00:00:00 UTC (take-failed): the bucket is <full>" in text
 
 
+def test_each_view_names_a_changing_file_and_the_way_out(recorded, capsys):
+    stats = JobStats(newest="s", changing_files=ChangingFiles().after_take({"change": "/out/rows.csv"}))
+    fleet = view(recorded, [replace(TAKEN, takes=stats.take_status(STEP_ID))])
+    overview = StatusOverview("admin", "", 9, True, [], [], fleet=fleet)
+    print_overview(overview)
+    for text in (capsys.readouterr().out, render(overview).decode(), str(fleet.to_json())):
+        assert "/out/rows.csv" in text and "CW_HARMLESS_FILES" in text
+    jobs = {sample.labels["state"]: sample.value for sample in fleet_families(fleet)[0].samples}
+    assert jobs == {"protected": 0, "changing-files": 1}
+
+
 def test_a_take_says_why_its_snapshot_would_be_refused():
     def finding(code):
         return {"code": code, "severity": "warning", "what": code}
 
     assert _refusal_in({"findings": [finding("database")], "node_facts": {"n1": {}}}) == ""
     assert _refusal_in({"findings": [finding("not-restorable")]}) == "not-restorable"
+    assert "/out could not be listed" in _refusal_in({"file_forecast": {"unlisted": "/out"}})
     assert "only n1 has" in _refusal_in({"node_facts": {"n1": {"needs_node": "/tmp/data"}}})
 
 

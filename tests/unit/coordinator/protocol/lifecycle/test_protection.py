@@ -39,6 +39,8 @@ def verdict(take=None, **facts):
         ({}, {"takes": []}, ("too-young", False, None)),
         ({"failure": "full"}, {}, ("takes-fail", True, False)),
         ({"refusal": "gone"}, {}, ("not-restorable", True, False)),
+        ({"changing_file": "rows.csv"}, {}, ("changing-files", True, True)),
+        ({"changing_file": "rows.csv"}, {"terms": NoticeTerms(1)}, ("changing-files", True, False)),
         ({"failure": "away"}, {"silent_nodes": "n1"}, ("no-agent", True, False)),
         ({"failure": "no key"}, {"node_faults": {"n1": NO_KEY}}, ("node-cannot-read", True, False)),
         ({}, {"objection": UnprotectedReason("no-agent")}, ("no-agent", True, False)),
