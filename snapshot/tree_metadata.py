@@ -438,6 +438,8 @@ class FootprintJson(TypedDict):
     """The job's folders on the node's own disks that were too large to list."""
     unfinished: list[_Path]
     """The folders that had just changed, and could not be listed."""
+    volumes: NotRequired[dict[str, _Text]]
+    """The identity of each volume of a wrapped pod, by its mount point."""
 
 
 # -- the whole ----------------------------------------------------------------------

@@ -34,6 +34,7 @@ _PATTERNS = dict.fromkeys(_LABELS.values(), _NAME) | {
     "SLURM_JOB_ID": f"{_NUMBER}(_{_NUMBER})?",
     "SLURM_ARRAY_JOB_ID": _NUMBER,
     "SLURM_ARRAY_TASK_ID": _NUMBER,
+    "SLURM_JOB_START_TIME": _NUMBER,
     "SLURM_JOB_END_TIME": _NUMBER,
 }
 """For each Slurm environment variable that we record, the regular expression that its value must match. The
@@ -69,6 +70,11 @@ def plausible_end(end: object) -> float | None:
     Earlier releases stored the value unchecked.
     """
     return end if isinstance(end, int | float) and 0 < end < 1e10 else None
+
+
+def allocation_start(environment: Mapping[str, str]) -> float | None:
+    """Return when the allocation began, in seconds since 1970. Slurm 22.05 does not say."""
+    return float(_variable(environment, "SLURM_JOB_START_TIME") or 0) or None
 
 
 def allocation_end(environment: Mapping[str, str]) -> float | None:

@@ -149,7 +149,7 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
     for error in done.errors.values():
         # These are not wrapped: RestoreAbortedError makes callers try an older snapshot, which would fail in
         # the same way.
-        if error.code in ("container-too-small", "not-guarded"):
+        if error.code in ("container-too-small", "not-guarded", "files-changed"):
             return error
     fix = worst.fix if worst is not None else ""
     aborted = RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)

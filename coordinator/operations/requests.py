@@ -108,6 +108,8 @@ class RestoreRequest:
     """When a scheduler first started the job's script or init containers again after that end; None if none
     has. What changes from then on is not excused as its owner's edit.
     """
+    may_overlap: bool = False
+    """Whether the job may have run on after `restarted_at`, as its survivors do beside a new container."""
     logs: Sequence[str] = ()
     """The files to which the scheduler writes the job's output, as for `harmless.is_listed`."""
     other_jobs: Mapping[str, JobFolders] = field(default_factory=dict)

@@ -46,6 +46,7 @@ from cw_snapshot.coordinator.recovery.same_step import (
 from cw_snapshot.coordinator.schedulers.host_lists import assume_dead_options, nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
 
 _MAX_SHOWN = 8
@@ -126,6 +127,23 @@ class ContainerSurvey:
     @property
     def stopped(self) -> bool:
         return self.loss is not None and self.stopped_up_to >= self.loss.incarnation
+
+    def places(self, replacements: Mapping[int, Standby]) -> list[tuple[str, int]]:
+        """Return each tree's node after a rollback, and the pid of its standby; 0 if it still runs."""
+        assert self.loss is not None
+        waiting = {(standby.node, standby.target.key): standby for standby in self.waiting}
+        places = {
+            tree: (standby.node, standby.target.placeholder.pid) for tree, standby in replacements.items()
+        }
+        for tree, survivor in self.loss.survivors.items():
+            stayed = waiting.get((survivor.node, survivor.standby))
+            places.setdefault(tree, (survivor.node, stayed.target.placeholder.pid if stayed else 0))
+        return [places[tree] for tree in sorted(places)]
+
+    def file_policy(self) -> FilePolicy:
+        """Return the standbys' `--files`. That of tree 0 decides, but only waiting ones are known."""
+        first = min(self.waiting, key=lambda standby: standby.tree, default=None)
+        return FilePolicy(first.files) if first else FilePolicy.CHECK
 
 
 @dataclass(frozen=True, slots=True)

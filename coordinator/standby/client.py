@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.config.settings import (
     with_container_strictness,
     with_jobs_gpu_features,
 )
+from cw_snapshot.coordinator.host import restart_time
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
@@ -49,7 +50,7 @@ from cw_snapshot.coordinator.records.liveness import lock_is_held
 from cw_snapshot.coordinator.records.store.opening import kubernetes_api
 from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
-from cw_snapshot.errors import UsageError
+from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.slurm_tasks import step_of
@@ -109,11 +110,13 @@ class StandbyClient:
         self.stayed: JobView | None = None
         """If this standby has stayed, the record of its ended tree."""
 
-        # `waiting/stay.py` sets the next two attributes, and `resume_or_start.py` the third.
+        # `waiting/` sets the next three attributes, and `resume_or_start.py` the fourth.
         self.is_first_replacement = False
         """Whether the job's last survey gives this standby the first of the lost trees."""
         self.late_trees: Sequence[TreeRecord] = ()
         """Some of the survivors whose standbys did not wait yet when this one last tried a rollback."""
+        self.refused_rollback: tuple[str, CwError] | None = None
+        """The snapshot to which the job's files have allowed no rollback, and the refusal."""
         self.afterwards: Callable[[], None] = lambda: None
         """What is left to do once the standby has its job."""
         if request.stay or request.run:
@@ -206,6 +209,10 @@ class StandbyClient:
             self.findings,
             same_step=hook,
             mirror=request.mirror,
+            started_at=None
+            if self.stayed
+            else restart_time.of_container(self.container.init, self.environment),
+            files=request.files.value,
         )
 
     @cached_property

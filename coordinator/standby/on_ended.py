@@ -118,8 +118,12 @@ def _end_for_eviction(caller: StandbyClient, record: JobRecord, *, is_saved: boo
     # Release the hosts before answering `again`. This standby's next restore lists new hosts under the same
     # standby's name, and those must not be released.
     if caller.tree == 0:
+        from cw_snapshot.coordinator.standby.unchanged import run_notes  # slow to import
+
         with dropping(CwError):
-            _release_hosts(caller)
+            ended_by = _release_hosts(caller)
+            if ended_by:
+                run_notes.note_end(caller, ended_by)
     if not caller.request.leaving:
         mark_stayed(record)
         send(caller.connection, "again")
@@ -156,15 +160,18 @@ def _wait_until_unused(caller: StandbyClient) -> None:
         runtime.sleep(deadlines.POLL.total_seconds())
 
 
-def _release_hosts(caller: StandbyClient) -> None:
+def _release_hosts(caller: StandbyClient) -> float | None:
     """Remove the nodes on which a pod's job has ended from its hosts. A node that is drained and then
     switched off must not hold up the job's next pod.
+
+    :returns: a time by which the job had ended on all of them, if it has.
     """
     from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 
+    ended_by = runtime.time() if caller.alone else None
     hosts = PodHosts.read(caller.settings, caller.job)
     if hosts is None or hosts.standby != caller.place:
-        return
+        return None if hosts else ended_by
     occupied = set[str]()
     deadline = runtime.monotonic() + deadlines.GONE.total_seconds()
     if not caller.alone:
@@ -174,4 +181,6 @@ def _release_hosts(caller: StandbyClient) -> None:
         while occupied and runtime.monotonic() < deadline:
             runtime.sleep(deadlines.SILENCE.total_seconds())
             occupied = still_occupied(caller, sorted(occupied))
+        ended_by = None if occupied else runtime.time()
     hosts.replace(occupied, hosts.standby)
+    return ended_by

@@ -126,8 +126,11 @@ class _NextIncarnation:
         caller = self._caller
         gathered = self._gathered
         old_nodes = self._old_record.nodes if self._old_record else []  # they may have left the cluster
+        starts = (request.restarted_at, *(standby.started_at for standby in gathered.standbys))
         request = replace(
             request,
+            restarted_at=min(filter(None, starts), default=None),
+            may_overlap=True,
             assume_dead=[*gathered.silent, *old_nodes],
             into=[standby.target for standby in gathered.standbys],
             # A restore makes the other findings itself, but can't know that a standby lacks --gpu.

@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.access.opened_files import OpenedFiles
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.changes import footprint
+from cw_snapshot.snapshot.files.changes.container_terms import resume_terms
 from cw_snapshot.snapshot.files.changes.harmless import is_listed
 from cw_snapshot.snapshot.files.changes.report import RestartSetting, tree_changes
 from cw_snapshot.snapshot.files.changes.rule import FilesChangedError, JobGap, TreeFileChanges
@@ -168,8 +169,12 @@ class RestoredFiles:
     def changes(self) -> TreeFileChanges:
         """After :meth:`plan` or :meth:`lasting_refusals`, return what has changed in the job's folders."""
         decisions = [*self.decisions, *self.place_decisions, *self.closed.decisions]
-        supplied = self._container_writes.volumes.supplied if self._container_writes else ()
-        return tree_changes(self._metadata, self._access, self._setting, decisions, supplied)
+        volumes = self._container_writes.volumes if self._container_writes else None
+        supplied = volumes.supplied if volumes else ()
+        is_on_new_volume = volumes.is_on_other_folder if volumes else lambda _: False
+        return tree_changes(
+            self._metadata, self._access, self._setting, decisions, supplied, is_on_new_volume
+        )
 
     def _is_harmless(self, path: str) -> bool:
         return is_listed(path, self._setting.logs) or self._harmless.has_file(path)
@@ -218,7 +223,8 @@ class RestoredFiles:
         if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
             # Nobody else writes a container's own files.
             own_policy = FilePolicy.REWIND if policy is FilePolicy.CHECK else policy
-            self._container_writes = RestoredChanges(self._metadata, self._root, own_policy)
+            terms = resume_terms(self._metadata, self._setting.gap) if policy is FilePolicy.CHECK else None
+            self._container_writes = RestoredChanges(self._metadata, self._root, own_policy, terms)
             self.findings = self._container_writes.plan()
             self._access.carried = self._container_writes.held
         records = list(self.records)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from cw_snapshot.snapshot.files.changes.container_terms import resume_terms
+from cw_snapshot.snapshot.files.changes.rule import FilesChangedError, JobGap
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError
 from cw_snapshot.snapshot.files.container.changes_take import ChangesNotCarriedError, TakenChanges
@@ -22,6 +25,11 @@ from tests.support.containers.runtimes import Bubblewrap, Podman
 
 pytestmark = pytest.mark.root
 
+_WORKS_IN_TWO_FOLDERS = {
+    "directories": ["/", "/opt/d", "/etc"],
+    "processes": [],
+    "footprint": {"began_ns": 0, "declared": [], "tops": [], "home": ""},
+}
 EVERY_KIND = r"""
 mkdir -p /opt/a/b; cd /opt/a; echo one > b/file; ln b/file hard; ln b/file z; : > empty; mkfifo -m 640 fifo
 ln -s /etc/shadow absolute; ln -s ../../../../nowhere relative; chown -h 7:8 absolute fifo b b/file
@@ -140,7 +148,19 @@ def test_later_work_in_the_same_container_is_not_lost(podman: Podman) -> None:
     with pytest.raises(ContainerUnfitError):
         stored.into(box)
     stored.into(box, FilePolicy.REWIND).end(running=True)
-    assert sh(box, "cd /opt/d; cat last last.cw-tag later").split() == ["1", "22", "22"]
+    assert sh(box, "cd /opt/d; cat last .last.cw-tag later").split() == ["1", "22", "22"]
+
+
+def test_a_job_that_is_rolled_back_in_its_container_meets_none_of_its_later_results(podman: Podman) -> None:
+    box = start(podman, "mkdir /opt/d")
+    stored = take(box)
+    terms = resume_terms(_WORKS_IN_TWO_FOLDERS, JobGap(time.time() - 0.02))
+    sh(box, "echo 2 | tee /opt/d/rows /opt/d/train.log /opt/elsewhere")
+    stored.into(box, FilePolicy.REWIND, terms).end(running=True)
+    assert sh(box, "ls -A /opt/d; cat /opt/elsewhere").split() == [".rows.cw-tag", "train.log", "2"]
+    sh(box, "echo >>/etc/group")
+    with pytest.raises(FilesChangedError, match="/etc/group"):
+        stored.into(box, FilePolicy.REWIND, terms)
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ for n in itertools.count():
     save(engine, start(podman, ["python3", "-c", script], f"{data}:/data", user=1000))
     (data / "watched").unlink()
     new = start(podman, WAITS, f"{data}:/data", user=1000)
-    assert "/data/out: the file grew" in engine.run(*into(new)).err
+    assert "/data/watched: the file is gone" in engine.run(*into(new)).err
     engine.ok(*into(new), "--files", "rewind")
     counts(new)
     assert len(list(data.rglob("*out.cw-tail-*"))) == 1

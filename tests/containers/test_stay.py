@@ -35,6 +35,24 @@ def test_a_lost_container_is_replaced_and_the_other_stays(job, undisturbed):  # 
     assert [first.wait(), third.wait()] == [0, 0]
 
 
+def test_a_changed_file_spares_the_survivor_and_no_row_is_repeated(job, undisturbed):  # noqa: F811
+    def recover():
+        return job.engine.run("recover", "train", *job.on_node("n1"), "--json").json
+
+    first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)
+    snapshot = job.snapshot()
+    (job.out / "rows").write_text("from the lost work")
+    job.power_off("n2", second)  # rank 0 hangs
+    third = job.rank(1, "n3", STAY)
+    third.await_log("/out/rows: it is new")
+    refusal = recover()
+    assert (refusal.get("code"), refusal["evidence"][0]) == ("files-changed", "/out/rows: it is new"), refusal
+    assert "stays" not in first.logs()
+    (job.out / "rows").unlink()
+    assert recover()["snapshot"] == snapshot
+    assert job.finish() == undisturbed
+
+
 @pytest.mark.slow
 def test_a_rank_that_has_moved_there_and_back_is_no_loss(engine, make_lab, podman, undisturbed):  # noqa: F811
     """Back on its first node, the tree has a higher incarnation number than the other."""

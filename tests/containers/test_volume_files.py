@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.snapshot.files.changes.rule import FilesChangedError
 from cw_snapshot.snapshot.files.container.arrived_streams import ArrivedStreams
 from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError, RestoredChanges
 from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
+from cw_snapshot.snapshot.files.container.resume_terms import ResumeTerms
 from cw_snapshot.snapshot.files.container.volumes import walk
 from cw_snapshot.snapshot.files.container.volumes.marks import declare_volumes
 from cw_snapshot.snapshot.files.container.volumes.rules import VolumeKind
@@ -85,6 +87,26 @@ def test_only_the_jobs_files_move_and_nothing_is_lost(pod, tmp_path, monkeypatch
     (old / "set/index").unlink()
     stored.into(pod(old), FilePolicy.REWIND)
     assert (read(old)["rewritten"], read(old)["set/index"]) == ("3", "newer")
+
+
+def test_by_default_a_restore_replaces_only_files_from_the_jobs_life_on_a_shared_disk(pod, tmp_path):
+    old = write(tmp_path / "old", {"older": ""})
+    box = pod(old)
+    write(old, {"file": "ours"})
+    stored = take(box)
+    new = write(tmp_path / "new", {"file": "theirs"})
+    written_at = (new / "file").stat().st_ctime
+    successor = pod(new)
+
+    def terms(began: float, ended: float) -> ResumeTerms:
+        return ResumeTerms(written_at + began, 0, written_at + ended, bool, FilesChangedError)
+
+    for life in (terms(-9, -1), terms(1, 9)):
+        with pytest.raises(FilesChangedError, match="/ssd/file"):
+            stored.into(pod(new), FilePolicy.REWIND, life)
+    assert read(new) == {"file": "theirs"}
+    stored.into(successor, FilePolicy.REWIND, terms(-1, 1))
+    assert sorted(read(new).values()) == ["ours", "theirs"]
 
 
 def test_a_restore_writes_only_what_the_job_could(pod, podman, tmp_path):

@@ -18,7 +18,7 @@ from tests.support.containers.standbys import COUNT, counts, numbers
 from tests.support.containers.wrapped_pods import WrappingNode
 from tests.support.engine import eventually
 from tests.support.kubernetes import table_api
-from tests.support.kubernetes.twin_steps import TwinSteps
+from tests.support.kubernetes.twin_steps import DECLARATION, TwinSteps
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
@@ -76,7 +76,7 @@ def test_a_handler_runs_after_the_save_and_completes_no_rank(node):
 
 
 def start_twin(node, handler):
-    job = node.job(1, ["sh", "-c", f"cd /data && exec python3 /jobs/twin.py '{handler}'"])
+    job = node.job(1, ["sh", "-c", f"cd /data && {DECLARATION} exec python3 /jobs/twin.py '{handler}'"])
     pod, box = node.start("first", job)
     node.wait_for_adoption()
     return job, pod, box

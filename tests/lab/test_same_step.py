@@ -131,6 +131,34 @@ def test_no_step_is_lost_in_two_deaths(engine, make_lab, undisturbed_training):
 
 
 @pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize("writer", ["loop", "forward"])
+def test_no_row_of_a_result_is_lost_or_repeated(engine, make_lab, lasting, writer):
+    """Each rank has `rows.RANK` open. A replay would skip the model's call, and with it a write there."""
+    write = "rows.write(f'{step}\\n')"
+    opening = f"rows = open(f'{lasting}/rows.{{rank}}', 'a')"
+    if writer == "forward":
+        opening += f"; model.module.register_forward_hook(lambda *_: {write} and None)"
+    text = TRAINING[0].read_text().replace("step = epoch = 0", f"step = epoch = 0; {opening}")
+    text = text.replace("step += 1\n", f"{write if writer == 'loop' else 'pass'}; rows.flush(); step += 1\n")
+    script = engine.folder / "rows.py"
+    script.write_text(text)
+    cluster = protected(engine, make_lab(nodes=3, nics=1), (script, *TRAINING[1:]))
+    cluster.lab.kill("n2")
+
+    closed = lasting / "closed.csv"
+    closed.write_text("a replay would append this row again")
+    refusal = engine.run("recover", "train", "--json").json
+    assert (refusal["code"], refusal["evidence"][0]) == ("files-changed", f"{closed}: it is new"), refusal
+    closed.unlink()
+    replay = recover(cluster)["same_step"]
+    assert (replay["skipped_steps"] > 0) == (writer == "loop"), replay
+    cluster.finish()
+    for rank in (0, 1):
+        assert (lasting / f"rows.{rank}").read_text().split() == list(map(str, range(400)))
+
+
+@pytest.mark.slow
 def test_a_damaged_rescue_is_not_used(engine, make_lab, undisturbed_training):
     cluster = protected(engine, make_lab(nodes=3, nics=1))
     cluster.lab.kill("n2")

@@ -52,7 +52,7 @@ _STREAMING = "streaming a shard from outside, with [the guide's lines](../guides
 
 PROGRAMS = (
     Program(*_WANDB, stop=True),
-    Program(*_WANDB, restore=("--files", "rewind")),
+    Program(*_WANDB),
     Program("wandb with media", "trainings.py with_wandb_media", _package("wandb"),
             "the same, and logging a table after the restore", stop=True),
     Program(*_MLFLOW, stop=True, migrate_refused=_LOCKED, only_in_transaction=True),

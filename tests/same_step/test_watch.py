@@ -13,6 +13,8 @@ import pytest
 import torch
 
 from cw_snapshot.same_step.state.objects import find_state
+from cw_snapshot.same_step.state.open_files import open_files
+from cw_snapshot.same_step.state.watch import StateWatch
 
 ASK = """
 import json, sys, torch
@@ -45,3 +47,17 @@ def test_both_kinds_of_defaults_are_watched():
         pass
 
     assert {id(positional), id(by_keyword)} <= find_state([("step", step)], ()).keys()
+
+
+@pytest.mark.parametrize(("name", "mode"), [("rows.csv", "a"), ("rows", "wb"), ("train.log", "a")])
+def test_a_buffered_write_to_a_file_of_results_is_a_change(tmp_path, name, mode):
+    row = b"1\n" if "b" in mode else "1\n"
+    with (tmp_path / name).open(mode) as file:
+        watch = StateWatch(
+            (), {key: entry for key, entry in open_files().items() if str(tmp_path) in entry[0]}
+        )
+        file.write(row)
+        before = watch.read()
+        assert not watch.changed_since(before)
+        file.write(row)
+        assert watch.changed_since(before) == ("" if name == "train.log" else f"the file {file.name}")

@@ -77,8 +77,8 @@ def test_a_hugging_face_trainer_under_torchrun_with_wandb(job: Training) -> None
     assert_wandb_monitors_gpus(job, since=0)
     job.take_and_train_on()
     assert_wandb_monitors_gpus(job, since=time.time())
-    # wandb has written on, and does not open its file for appending.
-    job.kill_and_restore("n3,n4", "--files", "rewind")
+    # wandb has written on, so the restore cuts its open file back.
+    job.kill_and_restore("n3,n4")
     assert_wandb_monitors_gpus(job, since=time.time())
     job.take_and_train_on()
     losses = job.assert_undisturbed()

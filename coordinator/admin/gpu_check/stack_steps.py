@@ -129,7 +129,7 @@ class StackSteps:
             program = (python, "-B", str(PROGRAMS / "with_wandb.py"))
             command = ["env", *settings, *program, *map(str, self._runner.job())]
             # wandb writes on after the take, and does not open its file for appending.
-            training = Training("wandb", command, restore_options=("--files", "rewind"))
+            training = Training("wandb", command)
             self._monitored("wandb's monitor", training)
 
     def _monitored(self, title: str, training: Training) -> None:

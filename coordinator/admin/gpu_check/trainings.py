@@ -63,7 +63,6 @@ class Training:
     """The expected loss of each step, if the job does not check itself."""
     take_options: Sequence[str] = ()
     run_options: Sequence[str] = ("--gpu",)
-    restore_options: Sequence[str] = ()
     starts_ranks: bool = False
     """Whether the command starts its ranks itself, as torchrun does."""
 
@@ -290,7 +289,7 @@ class Trainings:
         self._logs_around_kills[:0] = zip(logs_before_kill, self._tree_logs(), strict=True)
         started_at = time.monotonic()
         placement = _nodes_option([*training.nodes[1:], *training.nodes[:1]])
-        self.command("restore", self._snapshot, *training.restore_options, *placement)
+        self.command("restore", self._snapshot, *placement)
         facts["seconds"] = round(time.monotonic() - started_at, 2)
         self.goes_on()
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.kubernetes.driver.attempts import STATUS_SECONDS, P
 from cw_snapshot.coordinator.kubernetes.driver.decisions import PodStart
 from cw_snapshot.coordinator.kubernetes.driver.earlier_work import SavedWorkLookup
 from cw_snapshot.coordinator.kubernetes.driver.same_step import with_annotations
+from cw_snapshot.coordinator.kubernetes.driver.variables import digests_by_source
 from cw_snapshot.coordinator.kubernetes.driver.volumes import volume_kinds
 from cw_snapshot.coordinator.kubernetes.runner.selection import record_by_policy
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
@@ -71,6 +72,8 @@ class AskingPod:
     attempt: PodAttempt = field(default_factory=PodAttempt)
     has_gpu_devices: bool = False
     """The driver has seen a GPU's device file in the container."""
+    environment: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """The container's variables, as the driver has read them."""
 
     @property
     def must_be_first_process(self) -> bool:
@@ -135,15 +138,30 @@ class PodRunControl:
 
         A Job makes the next pod as soon as the old one is deleted. Its init containers could then delete or
         rewrite the files of a job that is in the middle of its save.
+
+        Otherwise its containers are about to start, and that is noted in the run's record: the pod may be
+        gone again before the run is restored.
         """
         pod_object = self._read(pod_path(namespace, name))
-        if _is_deleted(pod_object) or not pod_object["spec"].get("initContainers"):
+        if _is_deleted(pod_object):
+            return False
+        has_init_containers = bool(pod_object["spec"].get("initContainers"))
+        if not has_init_containers and len(pod_object["spec"]["containers"]) == 1:
             return False
         run = member_of(pod_object, self._read).run
         record = self.documents.find(namespace, run.name)
         if record is None or record.generation.state != "adopted":
             return False
-        return is_any_leaving(self._selected(pod_path(namespace), run), runtime.time())
+        now = runtime.time()
+        if has_init_containers and is_any_leaving(self._selected(pod_path(namespace), run), now):
+            return True
+        self.documents.change_generation(
+            namespace,
+            run.name,
+            record.job,
+            lambda stored: replace(stored, restarted_at=stored.restarted_at or now),
+        )
+        return False
 
     def stop(self, pod: AskingPod, signal: PodSignal) -> PodSignalOrder:
         """Add a pod's stop signal to its run's save, and tell the pod what to do with it."""
@@ -275,6 +293,8 @@ class PodRunControl:
         if earlier.must_wait(waited):
             return PodStartOrder(PodStart.WAIT, rest=earlier.rest_seconds)
 
+        variables = digests_by_source(pod_object, pod.environment, run.owner_uid) if pod.environment else {}
+
         def join_record(stored: PodRunRecord | None) -> PodRunRecord:
             is_same = stored is not None and stored.run.template == run.template
             if stored and is_same and not _has_found_gpus(stored, run):
@@ -295,7 +315,8 @@ class PodRunControl:
             )
 
         def edit(stored: PodRunRecord | None) -> PodRunRecord:
-            return of_job.with_first_pods(earlier.applied_to(join_record(stored), is_new=not stored), pods)
+            joined = of_job.with_first_pods(earlier.applied_to(join_record(stored), is_new=not stored), pods)
+            return replace(joined, generation=joined.generation.with_variables(variables))
 
         record = self.documents.change(run.namespace, run.name, edit)
         assert record is not None

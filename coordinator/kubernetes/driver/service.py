@@ -160,7 +160,8 @@ class PodDriver:
     def _answer(self, question: DriverQuestion, pid: int, standby: str) -> tuple[str, list[str]]:
         pod = question.pod
         if question.kind == "start":
-            order = self.control.start(replace(pod, has_gpu_devices=_has_gpu_devices(pid)), question.number)
+            pod = replace(pod, has_gpu_devices=_has_gpu_devices(pid), environment=environment_of(pid))
+            order = self.control.start(pod, question.number)
             answer, items = self._start(question, order, pid)
             return answer, items + order.attempt.options()
         if question.kind == "term":

@@ -20,7 +20,7 @@ def check_changes(trees: Sequence[TreeFileChanges], files: FilePolicy, other_job
     if files is not FilePolicy.CHECK:
         lines = objections([{**tree, "put_back": []} for tree in trees], dict)
         return [f"not as at the snapshot, and left so: {first_names(lines, _MOST_NAMED)}"] if lines else []
-    lines = objections(trees, other_jobs.folders)
+    lines = objections(trees, other_jobs.known_folders)
     if lines:
         raise FilesChangedError(evidence=lines)
     return []

@@ -63,7 +63,9 @@ def lost_time(
     # has ended by now.
     is_current = last_record is not None and last_record.incarnation >= commit.incarnation
     until = end if end and is_current else runtime.time()
-    until = min(request.ended_by or until, request.restarted_at or math.inf)
+    until = request.ended_by or until
+    if not request.may_overlap:
+        until = min(until, request.restarted_at or math.inf)
 
     # The work that is lost began when the job last went on from the snapshot's state.
     worked_from = since

@@ -8,10 +8,13 @@ from functools import partial
 
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.summary import job_of, records_of, summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, read_records
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, read_records
 from cw_snapshot.coordinator.records.jobs.lost_work import ended_at
+from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.changes import footprint
@@ -29,7 +32,7 @@ _RUNS_ON_SECONDS = 6 * 3600
 class OtherJobsUnknownError(CwError):
     """The owner's other jobs can't be listed, so nothing shows whose files have changed: {why}
 
-    Fix: see that the repository and the cluster store answer, and restore again.
+    Fix: see that the cluster store answers, and restore again.
     """
 
     code = "other-jobs-unknown"
@@ -54,24 +57,45 @@ class OtherJobs:
         repository: Repository,
         given: Mapping[str, JobFolders] | None = None,
     ) -> None:
-        self._find = partial(folders_of_others, commit, since, store, repository)
+        self._find = partial(folders_of_others, commit, since, store)
+        self._repository = repository
         self._given = given or {}
         self._folders: dict[str, JobFolders] | None = None
+        self._failure: OtherJobsUnknownError | None = None
 
     def folders(self) -> dict[str, JobFolders]:
         """:raises OtherJobsUnknownError: the store or the repository does not answer."""
+        if self._failure:
+            raise self._failure
         if self._folders is None:
             try:
-                recorded = runtime.in_background(self._find).result(deadlines.GIVE_UP.total_seconds())
-            except (CwError, OSError) as error:  # a TimeoutError too
-                why = error.message if isinstance(error, CwError) else str(error)
-                raise OtherJobsUnknownError(why=why or "no answer in time") from error
-            self._folders = {**self._given, **recorded}
+                self._folders = self._list(self._repository)
+            except OtherJobsUnknownError as error:
+                self._failure = error
+                raise
         return self._folders
+
+    def known_folders(self) -> dict[str, JobFolders]:
+        """As :meth:`folders`, but by the records alone while the repository is away. A job must still be
+        restored from the caches then.
+
+        :raises OtherJobsUnknownError: the store does not answer.
+        """
+        with dropping(OtherJobsUnknownError):
+            return self.folders()
+        return self._list(None)
+
+    def _list(self, repository: Repository | None) -> dict[str, JobFolders]:
+        try:
+            search = runtime.in_background(partial(self._find, repository))
+            return {**self._given, **search.result(deadlines.GIVE_UP.total_seconds())}
+        except (CwError, OSError) as error:  # a TimeoutError too
+            why = error.message if isinstance(error, CwError) else str(error)
+            raise OtherJobsUnknownError(why=why or "no answer in time") from error
 
 
 def folders_of_others(
-    commit: Commit, since: float, store: JobRecords, repository: Repository
+    commit: Commit, since: float, store: JobRecords, repository: Repository | None
 ) -> dict[str, JobFolders]:
     """Return the folders of the known jobs that may have run after a time, by their ids.
 
@@ -80,18 +104,21 @@ def folders_of_others(
     :raises CwError: the store or the repository does not answer.
     """
     owner = owner_of_commit(commit)
-    folders_by_job = {}
+    # A run of pods gets a new job id at each start from the top. The earlier ones have ended.
+    run = _run_of(commit)
+    folders_by_job: dict[str, JobFolders] = {}
     end_by_job = {}
     for record, end in _records(store):
-        if owner_of(record) != owner or record.id == commit.job:
+        is_own = record.id == commit.job or record.labels.get(RUN_LABEL) == run
+        if owner_of(record) != owner or is_own:
             continue
         if end is not None and end < since:
             end_by_job[record.id] = end
         else:
-            folders_by_job[record.id] = folders.of_commands(
-                [record.folder], [record.command], (), record.mentioned_paths
-            )
+            folders_by_job[record.id] = _folders_of_record(record)
 
+    if repository is None:
+        return folders_by_job
     # The repository also knows jobs of which the store has no record.
     newest_snapshots = {ref.job: ref for ref in repository.list_snapshots() if ref.job != commit.job}
     for job, ref in newest_snapshots.items():
@@ -103,19 +130,47 @@ def folders_of_others(
         if not (is_recent or job in folders_by_job):
             continue
         other_commit = repository.read_commit(ref)
+        if run and _run_of(other_commit) == run:
+            continue
         if owner_of_commit(other_commit) == owner and kind_of(other_commit) is EntryKind.SNAPSHOT:
-            # A tree's metadata shows the arguments that a launch script has passed on, and the open files.
-            (tree,) = metadata_of_trees(repository, replace(other_commit, nodes=other_commit.nodes[:1]))
-            folders_by_job[job] = folders.merged(folders.of_tree(tree), folders_by_job.get(job))
-            if footprint.KEY in tree:
-                folders_by_job[job]["places"] = tree[footprint.KEY]["places"]
+            folders_by_job[job] = _folders_of_snapshot(other_commit, repository, folders_by_job.get(job))
     return folders_by_job
+
+
+def _folders_of_record(record: JobRecord | ClusterJob) -> JobFolders:
+    is_in_container = record.in_containers if isinstance(record, ClusterJob) else bool(record.standby)
+    if record.folder or not is_in_container:
+        return folders.of_commands([record.folder], [record.command], (), record.mentioned_paths)
+    # Its volumes are unknown, so the paths in its command excuse nothing.
+    named = folders.of_commands(["/"], [record.command])["named"]
+    return {"working": [], "named": named, "outputs": [], "written": [], "volumes": {}}
+
+
+def _folders_of_snapshot(commit: Commit, repository: Repository, recorded: JobFolders | None) -> JobFolders:
+    """A tree's metadata shows the arguments that a launch script has passed on, and the open files."""
+    (tree,) = metadata_of_trees(repository, replace(commit, nodes=commit.nodes[:1]))
+    job = folders.merged(folders.of_tree(tree), recorded)
+    if footprint.KEY in tree:
+        job["places"] = tree[footprint.KEY]["places"]
+        if tree[footprint.KEY].get("volumes"):
+            job["volumes"] = tree[footprint.KEY]["volumes"]
+    return job
+
+
+def _run_of(commit: Commit) -> str:
+    """Return the name of the run of a snapshot of wrapped pods, or ""."""
+    summary = summary_of(commit)
+    records = (job_of(summary), *(record or {} for record in records_of(summary)[:1]))
+    return max(record.get("labels", {}).get(RUN_LABEL, "") for record in records)
 
 
 def _records(store: JobRecords) -> Iterator[tuple[JobRecord | ClusterJob, float | None]]:
     """Yield each job's record, with a time by which the job had ended, or None if no end is known."""
     for view in store.all():
-        yield view.record, ended_at(view)
+        end = ended_at(view)
+        # A killed container leaves no time of its end. Only its recent snapshots make it count.
+        if end or view.state is not JobState.LOST or not view.record.standby:
+            yield view.record, end
     names = store.cluster.names()
     for first in range(0, len(names), _RECORDS_AT_ONCE):
         batch = names[first : first + _RECORDS_AT_ONCE]

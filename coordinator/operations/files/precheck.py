@@ -12,7 +12,7 @@ The fields that both questions have are a tree's *terms*.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -40,6 +40,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT,
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.changes.rule import FilesChangedError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
@@ -47,6 +48,19 @@ from cw_snapshot.storage.format.commit import Commit
 _log = logging.getLogger(__name__)
 _MAX_TREES_READ_HERE = 8
 """With more trees, each node reads its tree's metadata itself, which costs it the start of a process."""
+SURVIVORS_UNTOUCHED = "the job's surviving trees were not touched"
+
+
+def ask_twice(refusals: Callable[[], list[str]]) -> list[str]:
+    """Call :func:`refused_files` again if it objects: a survivor may just have been renaming a file."""
+    with dropping(FilesChangedError):
+        if not refusals():
+            return []
+    try:
+        return refusals()
+    except FilesChangedError as error:
+        error.evidence.append(SURVIVORS_UNTOUCHED)
+        raise
 
 
 def refused_files(

@@ -13,6 +13,7 @@ NO_SPARE = ("no-spare", "no-spares", "slurm-refused", "node-out-of-service")
 """The error codes with which a recovery says that it has too few spares."""
 NO_CONTAINER = "no-replacement-container"
 CANNOT_STAY = "containers-cannot-stay"
+FILES_CHANGED = "files-changed"
 NO_PROOF = ("death-unproven", "no-majority")
 NO_REPOSITORY = ("store", "store-unreachable", "repository-not-found")
 STORE_FAULTS = ("cluster-store-unreachable", "cluster-store-conflict", "hold-lost")
@@ -80,6 +81,9 @@ class Outage:
             command = []
         elif code == CANNOT_STAY:
             waits_for = "new containers for all ranks"
+            command = []
+        elif code == FILES_CHANGED:
+            waits_for = "you, because the job could repeat or lose results beside its changed files"
             command = []
         elif code == "stop-unconfirmed":
             waits_for = "you, because the job may have been stopped"

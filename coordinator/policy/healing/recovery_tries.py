@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.policy.healing.decisions import Blocker, HealingSta
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.outages import (
     CANNOT_STAY,
+    FILES_CHANGED,
     NO_CONTAINER,
     NO_PROOF,
     NO_REPOSITORY,
@@ -92,11 +93,14 @@ class RecoveryTries:
         """Why `recover` has refused the job's containers: they lack `cw-standby --stay`, which keeps a
         container for a rollback. Only new containers change that.
         """
+        self._files_changed: Blocker | None = None
+        """The refusal that names the job's changed files. Only a person can decide about those."""
 
     def forget_refusals(self) -> None:
         """Let the next loss get a new `recover`. Call this when the job runs again, or its record changes."""
         self._unproven = None
         self._cannot_stay = None
+        self._files_changed = None
 
     async def handle_loss(self, loss: ObservedLoss, rules: RecoverConfig) -> Blocker | None:
         """Record the outage, and recover the job if allowed now. Otherwise report and return why not."""
@@ -117,6 +121,8 @@ class RecoveryTries:
             what = "a `take --stop` has died, and no node can say whether it has ended the job"
             fix = f"`cw-snapshot stop {job.id}`; then restore it, if it should run"
             blocker = Blocker("stop-unconfirmed", what, fix)
+        elif self._files_changed:
+            blocker = self._files_changed
         elif blocker is None:
             # The policy's limits allow a try. It is made once it is due, unless the last refusal still holds.
             supervisor.save_state(decisions.refresh_watch(state, supervisor.ticks))
@@ -274,7 +280,8 @@ class RecoveryTries:
         state = replace(supervisor.state, tried_at=supervisor.ticks)
         if not recovered:
             supervisor.save_state(state.with_count("recover:failed"))
-            supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
+            if outcome.error != FILES_CHANGED:  # the spares are not at fault
+                supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
             return blocker
         state = decisions.quarantine(state.with_count("recover:ok"), loss.broken_nodes, supervisor.ticks)
         report_recovery(supervisor, state, outcome.document, evidence, waited)
@@ -300,3 +307,5 @@ class RecoveryTries:
             self._unproven = supervisor.ticks, refusal
         elif refusal.code == CANNOT_STAY:
             self._cannot_stay = refusal
+        elif refusal.code == FILES_CHANGED:
+            self._files_changed = refusal

@@ -176,6 +176,10 @@ class Standby:
     """
     mirror: int = 0
     """The standby's `--mirror`: how many bytes of a node's memory may hold copies of the ranks' state."""
+    started_at: float | None = None
+    """When its container, pod or allocation began, in seconds since 1970; None if it has had a tree."""
+    files: str = "check"
+    """The standby's `--files`."""
 
     @property
     def spare(self) -> bool:

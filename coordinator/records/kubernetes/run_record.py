@@ -158,6 +158,26 @@ class RunGeneration:
     """Whether a resumed rank has failed so that the run is to start from the top (`OwnFailure`)."""
     objection: StartAnew | None = None
     """What rank 0's agent has found against every snapshot, once no rank ran any more."""
+    ended_by: float = 0
+    """When rank 0's agent saw that an eviction had ended all ranks. It counts only after `since`."""
+    restarted_at: float = 0
+    """When the first pod since then got its volumes, if it has containers beside ours; else 0."""
+    variables: dict[str, str] = field(default_factory=dict)
+    """The digests of the variables with which its pods have started (`driver/variables.py`)."""
+    newest_variables: dict[str, str] = field(default_factory=dict)
+    """Those of the pods that have come since."""
+
+    @property
+    def has_other_variables(self) -> bool:
+        return self.variables | self.newest_variables != self.variables
+
+    def with_variables(self, digests: dict[str, str]) -> RunGeneration:
+        """Return the generation once a new container has come with these digests."""
+        if self.state == "starting":
+            return replace(self, variables=self.variables | digests)
+        return replace(
+            self, variables=digests | self.variables, newest_variables=self.newest_variables | digests
+        )
 
     @property
     def eviction_stage(self) -> _Eviction:
@@ -280,6 +300,7 @@ class PodRunRecord:
             anew_cause=cause.value if is_counted else "",
             way_back=f"{self.generation.number}-{int(now)}" if loses_work else "",
             old_wrappers=(),
+            variables=self.generation.variables | self.generation.newest_variables,
         )
         abandoned = self.abandoned | ({self.job: now} if loses_work else {})
         return replace(self, generation=generation, abandoned=abandoned)

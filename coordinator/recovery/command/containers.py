@@ -78,14 +78,9 @@ class ContainerEffects(Effects):
         named_spares = {standby.node for standby in replacements.values()} & set(request.spares)
         if request.if_idle and named_spares:
             require_no_other_job(command.job, command.cluster, named_spares)
-        assert self._first_survey.loss is not None
-        survivors = self._first_survey.loss.survivors
-        nodes = [(replacements.get(tree) or survivors[tree]).node for tree in range(len(self._job.nodes))]
-        standby_pids = {tree: standby.target.placeholder.pid for tree, standby in replacements.items()}
-        # A surviving tree has no replacement standby, and gets the pid 0.
-        places = [(node, standby_pids.get(tree, 0)) for tree, node in enumerate(nodes)]
-        # Without an order, the standbys' restore may have either value of `--files`.
-        file_choices = [self._ordered_files] if self._ordered_files else [FilePolicy.KEEP, FilePolicy.REWIND]
+        places = self._first_survey.places(replacements)
+        nodes = [node for node, _ in places]
+        file_choices = [self._ordered_files or self._first_survey.file_policy()]
         command.drop_refused_snapshots(partial(command.refused_files, places, file_choices))
         self._node_of_tree_0 = nodes[0]
         command.note_trees(chosen=nodes, nodes=nodes)

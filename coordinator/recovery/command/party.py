@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -33,7 +34,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, witnesses_of
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import interruptible
-from cw_snapshot.coordinator.operations.files.precheck import refused_files
+from cw_snapshot.coordinator.operations.files.precheck import SURVIVORS_UNTOUCHED, ask_twice, refused_files
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
@@ -223,14 +224,13 @@ class RecoverCommand(Party):
         """Drop the newest snapshots until one fits the job's files as they are now.
 
         :raises FilesDifferError: none is left. The survivors may hold the only good state of the job.
+        :raises FilesChangedError: the job can't go back to any.
         """
         if not (self.latest.loss.survivors or self.request.plan_only):
             return
         refused_by_snapshot = []
         for number, commit in enumerate(self.commits):
-            refused = refused_files_of(commit)
-            if refused:  # ask again: a survivor may just have been renaming a file
-                refused = refused_files_of(commit)
+            refused = ask_twice(partial(refused_files_of, commit))
             if not refused:
                 self.commits = self.commits[number:]
                 self.note_snapshot(commit.snapshot)
@@ -242,7 +242,7 @@ class RecoverCommand(Party):
         evidence = list(refused_in_newest)
         for commit, refused in zip(self.commits[1:], refused_by_snapshot[1:], strict=True):
             evidence.append(f"nor can {commit.snapshot} be restored: {refused[0]}")
-        evidence.append("the job's surviving trees were not touched")
+        evidence.append(SURVIVORS_UNTOUCHED)
         raise FilesDifferError(count=len(refused_in_newest), evidence=evidence)
 
     @property

@@ -41,6 +41,7 @@ from cw_snapshot.coordinator.recovery.resume.sources import ChosenSnapshots
 from cw_snapshot.coordinator.recovery.same_step import SameStepRecovery, restore_bytes_of
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.changes.rule import FilesChangedError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.catalog.repository import Repository
@@ -110,14 +111,17 @@ class ProcessEffects(Effects):
 
     def _refused_files(self, commit: Commit) -> list[str]:
         """Return the files that refuse a snapshot; none if either placement that the restore tries fits."""
-        refusals: list[str] = []
-        for nodes in dict.fromkeys([tuple(self._preferred_nodes(commit)), tuple(self._nodes)]):
+
+        def refusals_on(nodes: list[str]) -> list[str]:
             no_standby_pid = 0  # only containers have a standby
             targets = [(node, no_standby_pid) for node in nodes]
-            refusals = self._command.refused_files(targets, [self._file_policy], commit)
-            if not refusals:
-                break
-        return refusals
+            return self._command.refused_files(targets, [self._file_policy], commit)
+
+        preferred = self._preferred_nodes(commit)
+        with dropping(FilesChangedError):
+            if preferred != self._nodes and not refusals_on(preferred):
+                return []
+        return refusals_on(self._nodes)
 
     def _check_nvlink_domains(self) -> None:
         """Refuse spares outside the job's NVLink domain now. The restore would, but only after the kill."""

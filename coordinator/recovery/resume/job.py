@@ -48,6 +48,9 @@ class Interruption:
     """When the take of its newest regular snapshot began, in seconds since 1970; 0 if that is unknown."""
     ended_at: float = 0
     """When its notice came; 0 without one."""
+    ended_by: float | None = None
+    """With the next, as in `RestoreRequest`."""
+    restarted_at: float | None = None
 
     def yields_to_checkpoint(self, commit: Commit, *, is_fallback: bool) -> bool:
         """Return whether a checkpoint that the job has written after this snapshot wins over it."""
@@ -98,7 +101,12 @@ def resume_job(
             commit = repository.read_commit(ref)
             _count_lost_save(order, settings, commit)
             yields = interruption.yields_to_checkpoint(commit, is_fallback=ref != tried[0])
-            request = replace(request, yields_to_checkpoint=yields)
+            request = replace(
+                request,
+                yields_to_checkpoint=yields,
+                ended_by=interruption.ended_by,
+                restarted_at=interruption.restarted_at,
+            )
         try:
             reports.append(restore(request, repository))
         except CwError as error:

@@ -48,6 +48,7 @@ from cw_snapshot.errors.versions import VersionDiffersError
 _TEMPORARY_FAILURES = (ExitCode.UNREACHABLE, ExitCode.NOT_FOUND)
 """NOT_FOUND is among them because a folder that is not mounted yet has no repository."""
 _UPGRADE_NOTED_EVERY = 5.0
+_OTHER_VARIABLES = StartAnew(OutcomeCause.CHANGED, "a variable from a ConfigMap or Secret was changed")
 
 
 class RunNotResumedError(CwError):
@@ -114,11 +115,19 @@ def after_other_version(generation: RunGeneration, *, why: str, now: float) -> R
     return replace(generation, upgrade_since=since, incomplete_at=now, obstacle=why[:LONGEST_TEXT])
 
 
+def note_end(caller: StandbyClient, ended_by: float) -> None:
+    """Note a time by which all ranks had ended in an eviction. Then the run's wait in the queue begins."""
+    with dropping(CwError):
+        change_generation(caller, lambda stored: replace(stored, ended_by=ended_by))
+
+
 def note_migration(caller: StandbyClient) -> None:
     """Note that a rank has moved into this pod, which also ends an eviction of its old pod."""
     now = runtime.time()
     with dropping(CwError):
-        change_generation(caller, lambda stored: replace(stored.after_eviction(now), since=now))
+        change_generation(
+            caller, lambda stored: replace(stored.after_eviction(now), since=now, restarted_at=0)
+        )
 
 
 @contextmanager
@@ -148,6 +157,7 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
         failures = stored.failures
         if stored.restoring_at:  # the previous restore has died with its agent
             failures += 1
+            stored = replace(stored, ended_by=0)  # the job may have run again
         # End the eviction now. If that waited until after the restore, we might die first, or wipe out the
         # next eviction.
         last_end = stored.end(began, is_reported=is_reported)
@@ -165,8 +175,17 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
             objection = FAILED_AFTER_RESUME if generation.failed_repeating_work else generation.objection
             if objection:
                 start_anew(caller, objection)
+            if generation.has_other_variables:
+                start_anew(caller, _OTHER_VARIABLES)
             end = generation.end(began)
-            yield Interruption(end.how, end.cause, str(generation.since), ended_at=end.noticed_at)
+            yield Interruption(
+                end.how,
+                end.cause,
+                str(generation.since),
+                ended_at=end.noticed_at,
+                ended_by=generation.ended_by if generation.ended_by > generation.since else None,
+                restarted_at=generation.restarted_at or None,
+            )
     except CwError as error:
         count_failure = partial(after_failure, error=error, began=began, now=runtime.time())
         if count_failure(generation).failures >= MOST_RESTORE_FAILURES:  # the drivers now start it anew
@@ -191,6 +210,7 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
                 obstacle="",
                 has_snapshot=True,
                 last_end=None,
+                restarted_at=0,
                 would_have_restarted=would_have_restarted,
             ),
         )

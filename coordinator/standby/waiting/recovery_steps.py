@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.operations.files.precheck import ask_twice, refused_files
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.operations.abort import (
@@ -20,6 +22,9 @@ from cw_snapshot.coordinator.recovery.resume.cached import own_snapshots
 from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.changes.rule import FilesChangedError
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 RANKS_SHOWN = 8
@@ -114,7 +119,37 @@ class StandbyRecoverySteps(Party, Effects):
                 why = "it has no snapshot within reach"
                 raise NoRollbackError(job=self._caller.job, why=why, evidence=sources.notes)
             self._newest = sources.snapshots[0].commit
+            self._check_files(sources.repository)
         return replace(known, needs_rescue=has_hook(self._newest) and bool(known.loss.lost))
+
+    def _check_files(self, repository: Repository) -> None:
+        """Spare the survivors if the job's changed files would refuse the restore.
+
+        :raises FilesChangedError:
+        """
+        caller = self._caller
+        survey = self.latest
+        # Wrapped pods start from the top then, for which their survivors must end too.
+        if caller.request.run or survey.loss is None or not any(tree.runs for tree in survey.seen):
+            return
+        # `recover` has checked the files before it gave its order.
+        if survey.loss.order or survey.file_policy() is not FilePolicy.CHECK:
+            return
+        commit = self._newest
+        # Each check lists the job's folders, and the standby asks every few seconds.
+        if caller.refused_rollback and caller.refused_rollback[0] == commit.snapshot:
+            raise caller.refused_rollback[1]
+        places = survey.places(self._rollback.plan(survey))
+        cluster = self._rollback.cluster
+        try:
+            ask_twice(
+                partial(
+                    refused_files, commit, repository, cluster, places, [FilePolicy.CHECK], caller.settings
+                )
+            )
+        except FilesChangedError as error:
+            caller.refused_rollback = commit.snapshot, error
+            raise
 
     def confirm(self, known: Knowledge) -> Knowledge:
         """Survey again, to check that nothing has changed before any tree is killed."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import stat
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from posixpath import dirname
@@ -50,16 +50,24 @@ class FootprintComparison:
 
     :param nodes: the job's new nodes, as for `listing.without_nodes`.
     :param logs: further files that are logs, such as those to which Slurm writes the job's output.
+    :param is_supplied: says whether a path is on a pod's new volume, which gets the files that the job wrote.
     """
 
     def __init__(
-        self, recorded: FootprintJson, root: Root, gap: JobGap, nodes: Sequence[str], logs: Sequence[str]
+        self,
+        recorded: FootprintJson,
+        root: Root,
+        gap: JobGap,
+        nodes: Sequence[str],
+        logs: Sequence[str],
+        is_supplied: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._recorded = recorded
         self._root = root
         self._gap = gap
         self._nodes = nodes
         self._logs = set(logs)
+        self._is_supplied = is_supplied
         self._harmless = footprint.harmless_files(recorded)
         self._has_run_on = gap.has_lost_work or recorded["may_write_later"]
         self._local_devices = devices_below(root, NODE_LOCAL)
@@ -108,7 +116,7 @@ class FootprintComparison:
         except (FileNotFoundError, NotADirectoryError):
             for name, entry in entries.items():
                 self._note_missing(f"{path}/{name}", entry, parent)
-            if any(data_sets.values()):
+            if any(data_sets.values()) and not self._is_supplied(path):
                 self._add(path, "the folder is gone")
             return parent
         except OSError:
@@ -123,7 +131,7 @@ class FootprintComparison:
         )
         self._compare_entries(path, entries, now, folder)
         for suffix, digest in data_sets.items():
-            if now.data_sets[suffix] != digest:
+            if now.data_sets[suffix] != digest and not self._is_supplied(path):
                 self._add(
                     f"{path}/*.{suffix}", "files were made or deleted", in_queue=folder.changed_in_queue
                 )
@@ -179,7 +187,16 @@ class FootprintComparison:
         is_input = not old.was_written_since(self._recorded["began_ns"])
         if is_input and folder.is_other_copy and entry.st_ctime <= self._gap.snapshot_at:
             return True
+        if not is_input and self._is_supplied(path):
+            return True
+        return self._has_equal_content(folder_path, name, old, now, folder)
 
+    def _has_equal_content(
+        self, folder_path: str, name: str, old: RecordedEntry, now: FolderListing, folder: _ComparedFolder
+    ) -> bool:
+        path = f"{folder_path}/{name}"
+        entry = now.entries[name]
+        digests = self._recorded["digests"].get(path, "").split()
         content = listing.content_of(path, self._root) if digests else None
         if harmless.is_table_of_metrics(folder_path, name, now.names):
             is_whole = content is not None and entry.st_size <= listing.WHOLE_DIGEST_BYTES
@@ -196,12 +213,14 @@ class FootprintComparison:
         if entry.st_size != old.size or (content is not None and listing.digest_of(content) != digests[0]):
             return False
         # A script stages a data set on the node's disk again. To hash all of that would take as long.
-        is_staged_again = entry.st_dev in self._local_devices and entry.st_ctime >= self._gap.restarted_at
+        is_input = not old.was_written_since(self._recorded["began_ns"])
+        staged_from = self._gap.restarted_at if folder.is_other_copy else self._gap.script_alone_from
+        is_staged_again = entry.st_dev in self._local_devices and entry.st_ctime >= staged_from
         return entry.st_mtime_ns == old.mtime_ns or (is_input and is_staged_again)
 
     def _note_missing(self, path: str, old: RecordedEntry, folder: _ComparedFolder) -> None:
         is_input = not old.was_written_since(self._recorded["began_ns"])
-        if old.size == SKIPPED or (is_input and folder.is_other_copy):
+        if old.size == SKIPPED or (is_input and folder.is_other_copy) or self._is_supplied(path):
             return
         what = "the folder is gone" if old.size == FOLDER else "the file is gone"
         self._add(path, what, in_queue=is_input and folder.changed_in_queue)
@@ -232,7 +251,7 @@ class FootprintComparison:
         if inside is None:
             return
         # Programs claim work with mkdir. But the job does not look for a folder from its script's next run.
-        may_be_jobs = entry.st_ctime < self._gap.restarted_at and not harmless.awaits_checkpoints(path)
+        may_be_jobs = entry.st_ctime < self._gap.script_alone_from and not harmless.awaits_checkpoints(path)
         if not inside.names and may_be_jobs:
             self._add(path, "it is new", entry.st_ino)
         for inner_name in inside.entries:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
-from cw_snapshot.snapshot.files.changes import footprint
+from cw_snapshot.snapshot.files.changes import footprint, volumes
 from cw_snapshot.snapshot.files.changes.comparison import FootprintComparison
 from cw_snapshot.snapshot.files.changes.harmless import HarmlessFiles
 from cw_snapshot.snapshot.files.changes.rule import FileChange, JobGap, TreeFileChanges, no_changes
@@ -39,11 +39,13 @@ def tree_changes(
     setting: RestartSetting,
     decisions: Sequence[FileDecision],
     supplied: Collection[str],
+    is_on_new_volume: Callable[[str], bool],
 ) -> TreeFileChanges:
     """Compare a tree's folders with its footprint. Nothing is changed.
 
     :param decisions: what the restore would do about the tree's open files, folders and temporary files.
     :param supplied: further files that it would write, on a pod's volumes.
+    :param is_on_new_volume: says whether a path is where it writes all the files that the job had written.
     """
     recorded = metadata.get(footprint.KEY)
     harmless = footprint.harmless_files(recorded)
@@ -52,7 +54,9 @@ def tree_changes(
     if recorded is None:
         return report
 
-    comparison = FootprintComparison(recorded, access.root, setting.gap, setting.nodes, setting.logs)
+    comparison = FootprintComparison(
+        recorded, access.root, setting.gap, setting.nodes, setting.logs, is_on_new_volume
+    )
     held = {decision.record.path for decision in decisions if decision.record.id}
     compared = _compared(decisions)
     recreated = {decision.record.path for decision in decisions if decision.creates}
@@ -69,6 +73,7 @@ def tree_changes(
         "places": [*recorded["places"], *recorded["perhaps"]],
         "named": recorded["named"],
         "lock": next((path for path in locks if not harmless.has_file(path)), ""),
+        "volumes": access.call(lambda: volumes.identities(access.root)),
     }
 
 

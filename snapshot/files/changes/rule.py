@@ -17,6 +17,7 @@ from typing import TypedDict
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
+from cw_snapshot.snapshot.files.changes.volumes import as_seen_from
 from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.snapshot.files.records import is_within
 
@@ -52,6 +53,11 @@ class JobGap:
     queued_at: float = 0
     """A time by which its script had ended too, which may change files after the job's end."""
 
+    @property
+    def script_alone_from(self) -> float:
+        """From then on only the script writes. A new pod may start while the job's survivors still run."""
+        return max(self.ended_at, self.restarted_at)
+
     def is_in_queue(self, moment: float, *, is_local: bool) -> bool:
         margin = 0.0 if is_local else _CLOCK_SKEW
         return max(self.ended_at, self.queued_at) + margin < moment < self.restarted_at - margin
@@ -82,10 +88,20 @@ class TreeFileChanges(TypedDict):
     """The folders in and below which it may write."""
     lock: str
     """A file on which it had an exclusive lock; empty if there was none."""
+    volumes: dict[str, str]
+    """As `volumes.identities` returns them."""
 
 
 def no_changes() -> TreeFileChanges:
-    return {"changes": [], "handled": {}, "put_back": [], "places": [], "named": [], "lock": ""}
+    return {
+        "changes": [],
+        "handled": {},
+        "put_back": [],
+        "places": [],
+        "named": [],
+        "lock": "",
+        "volumes": {},
+    }
 
 
 def objections(
@@ -96,28 +112,40 @@ def objections(
     :param other_jobs: returns the owner's other known jobs, by their ids. It is slow, and called only if
         needed.
     """
-    handled = {entry for tree in trees for entry in tree["handled"].items()}
-    changes = {
-        change["path"]: change
-        for tree in trees
-        for change in tree["changes"]
-        if (change["path"], change["inode"]) not in handled
-    }
+    changes = _unhandled(trees)
     lock = next((tree["lock"] for tree in trees if tree["lock"]), "")
-    places = {path for tree in trees for path in tree["places"]}
-    named = {path for tree in trees for path in tree["named"]}
-
     # Whoever has made a change may have taken the job's lock for it. So nothing is excused then.
-    lines = [
-        f"{path}: {change['what']}, and the job had locked {lock}" for path, change in changes.items() if lock
-    ]
-    unexcused = [] if lock else [change for change in changes.values() if not change["in_queue"]]
-    own = [change for change in unexcused if change["folder"] in places or _lies_in(change["folder"], named)]
-    lines += (f"{change['path']}: {change['what']}" for change in own)
+    if lock and changes:
+        lines = [f"{change['path']}: {change['what']}, and the job had locked {lock}" for change in changes]
+        return sorted(lines)[:_MOST_LINES]
+
+    unexcused = [change for change in changes if not change["in_queue"]]
+    lines = [f"{change['path']}: {change['what']}" for change in _in_own_places(unexcused, trees)]
     put_back = {path for tree in trees for path in tree["put_back"]}
     if not lines and (unexcused or put_back):
-        lines = _against_other_jobs(unexcused, put_back, other_jobs())
+        lines = _against_other_jobs(unexcused, put_back, _as_seen_by(trees, other_jobs()))
     return sorted(lines)[:_MOST_LINES]
+
+
+def _unhandled(trees: Sequence[TreeFileChanges]) -> list[FileChange]:
+    """Return one change for each path that no tree's restore handles."""
+    handled = {entry for tree in trees for entry in tree["handled"].items()}
+    changes = (change for tree in trees for change in tree["changes"])
+    by_path = {
+        change["path"]: change for change in changes if (change["path"], change["inode"]) not in handled
+    }
+    return list(by_path.values())
+
+
+def _in_own_places(changes: Sequence[FileChange], trees: Sequence[TreeFileChanges]) -> list[FileChange]:
+    places = {path for tree in trees for path in tree["places"]}
+    named = {path for tree in trees for path in tree["named"]}
+    return [change for change in changes if change["folder"] in places or _lies_in(change["folder"], named)]
+
+
+def _as_seen_by(trees: Sequence[TreeFileChanges], others: Mapping[str, JobFolders]) -> dict[str, JobFolders]:
+    volumes = {point: identity for tree in trees for point, identity in tree["volumes"].items()}
+    return {name: as_seen_from(volumes, job) for name, job in others.items()}
 
 
 def _against_other_jobs(
@@ -141,7 +169,8 @@ def _places_of(job: JobFolders) -> list[str]:
 
 
 def _may_write(job: JobFolders, path: str) -> bool:
-    if not job["working"]:  # nothing is known of the job, so nothing can be ruled out
+    # Nothing is known of such a job, so nothing can be ruled out. But a container sees only its own volumes.
+    if not job["working"] and "volumes" not in job:
         return True
     if dirname(path) in (*_places_of(job), *job["named"]) or path in job["named"]:
         return True

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
-from cw_snapshot.snapshot.files.changes import footprint, harmless, listing
+from cw_snapshot.snapshot.files.changes import footprint, harmless, listing, volumes
 from cw_snapshot.snapshot.files.changes.footprint import FOLDER, SKIPPED, UNKNOWN_TIME, RecordedEntry
 from cw_snapshot.snapshot.files.changes.listing import FolderListing
 from cw_snapshot.snapshot.files.changes.tops import FootprintTops, JobPaths, find_tops
@@ -145,6 +145,7 @@ class TakenFootprint:
             "digests": self._access.call(partial(self._digests, entries, listings)),
             "needed": self._access.call(partial(self._local_folders, walked, tops)),
             "unfinished": unfinished[:_MOST_UNFINISHED],
+            "volumes": self._access.call(partial(volumes.identities, self._root)),
         }
 
     def _is_skipped(self, path: str) -> bool:

@@ -11,7 +11,7 @@ from posixpath import basename, dirname, join
 
 from cw_snapshot.snapshot.files.changes import harmless
 from cw_snapshot.snapshot.files.changes.harmless import HarmlessFiles
-from cw_snapshot.snapshot.files.container.areas import is_wrapped_pod
+from cw_snapshot.snapshot.files.container.areas import innermost, is_wrapped_pod
 from cw_snapshot.snapshot.files.later import folders, mentions
 from cw_snapshot.snapshot.files.later.moves import real_folder, writable_mounts
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES
@@ -106,8 +106,10 @@ def find_tops(
 
     tops.written = without_harmless(map(dirname, job.written))
     tops.named = without_harmless([*from_command["named"], *outputs])
-    # A pod's script may be the only thing that names its volume.
-    volumes = writable_mounts(root) if is_wrapped_pod(root) and not from_command["outputs"] else []
+    # A pod's script may be the only thing that names a volume. An output folder stands for the one it is on.
+    points = writable_mounts(root) if is_wrapped_pod(root) else []
+    with_outputs = {innermost(path, points) for path in real_folders(from_command["outputs"])}
+    volumes = [point for point in points if point not in with_outputs]
     for path in (*tops.named, *without_harmless(volumes)):
         with suppress(OSError):
             tops.ctimes[path] = stat_path(path, root).st_ctime_ns

@@ -42,6 +42,7 @@ from cw_snapshot.snapshot.files.container.restore_marks import (
     RestoreMarks,
     UnreadableMarkError,
 )
+from cw_snapshot.snapshot.files.container.resume_terms import ResumeTerms, hides_image_file
 from cw_snapshot.snapshot.files.container.task_changes import turn_to_write
 from cw_snapshot.snapshot.files.container.volumes.restore import RestoredVolumes, split_entries
 from cw_snapshot.snapshot.files.records import FileRecord
@@ -75,9 +76,18 @@ class ContainerUnfitError(CwError):
 class RestoredChanges:
     """Restores a container's changed files into a new container. Call the methods in the order they are
     defined. They raise :class:`ContainerUnfitError`.
+
+    :param terms: None if a person has chosen `policy`. With them, `write` may raise their `refusal`.
     """
 
-    def __init__(self, metadata: MetadataParts, root: ContainerRoot, policy: FilePolicy) -> None:
+    def __init__(
+        self,
+        metadata: MetadataParts,
+        root: ContainerRoot,
+        policy: FilePolicy,
+        terms: ResumeTerms | None = None,
+    ) -> None:
+        self._terms = terms
         self._summary = ChangesSummary.of(metadata)
         self._root = root
         self._policy = policy
@@ -94,7 +104,7 @@ class RestoredChanges:
         :meth:`write` recreates them from the snapshot.
         """
         self.volumes = RestoredVolumes(
-            self._summary, root, self._areas, may_replace=policy is FilePolicy.REWIND
+            self._summary, root, self._areas, may_replace=policy is FilePolicy.REWIND, terms=terms
         )
 
     def plan(self) -> list[Finding]:
@@ -153,6 +163,7 @@ class RestoredChanges:
             existing = self._existing_changes()
             self._refuse_leftovers(entries, existing)
             changed_paths = self._check_later_changes(entries, existing)
+            later_paths = self._later_files(entries, existing)
             turn = ExitStack()
             try:
                 writer = self._begin()
@@ -166,6 +177,11 @@ class RestoredChanges:
                     notes.append(
                         FileChangeNote(f"rewrote {path}, its former content is beside it in {backup}")
                     )
+                for path in later_paths:
+                    backup = backup_name(path, tag, self._root)
+                    writer.rename(path, backup)
+                    existing[f"{path.rpartition('/')[0]}/{backup}"] = existing.pop(path)
+                    notes.append(FileChangeNote(f"renamed {path} to {backup}: the snapshot lacks it"))
                 as_its_user(self._root, lambda: writer.write(entries, contents, existing))
                 self.volumes.write(on_volumes, contents, tag, notes)
             except OSError as error:
@@ -323,6 +339,29 @@ class RestoredChanges:
             how = "`--files rewind` puts the snapshot's copy back and saves the changed file beside it"
             _refuse([f"{path}: it has changed since the snapshot; {how}" for path in changed_paths])
         return changed_paths
+
+    def _later_files(
+        self, entries: Mapping[str, ChangeEntry], existing: Mapping[str, WalkedEntry]
+    ) -> list[str]:
+        """Return the files that the job has made in this container since the snapshot, and would meet.
+
+        :raises CwError: it has changed one of the image's, of which the snapshot has no copy.
+        """
+        terms = self._terms
+        if terms is None or not self._is_used():
+            return []
+        paths = [
+            path
+            for path, walked in existing.items()
+            if path not in entries
+            and stat.S_ISREG(walked.stat.st_mode)
+            and terms.is_lost_work(path, walked.stat)
+        ]
+        upper = self._root.upper
+        of_image = [path for path in paths if upper and hides_image_file(upper, path)]
+        if of_image:
+            raise terms.refusal(evidence=[f"{path}: the file was changed" for path in of_image[:_MAX_LISTED]])
+        return paths
 
     def _read_mark(self, name: str) -> int:
         try:

@@ -48,6 +48,8 @@ class JobFolders(TypedDict):
     """The paths in the job's environment variables. Many jobs have the same, as with $SCRATCH."""
     places: NotRequired[list[str]]
     """The folders in which its newest take has found it to write."""
+    volumes: NotRequired[dict[str, str]]
+    """Only for a container: the identity of each volume by its mount point, as far as they are known."""
 
 
 def of_commands(

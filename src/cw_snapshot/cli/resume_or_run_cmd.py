@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from threading import Thread
@@ -126,6 +127,7 @@ def resume_or_run_command(
     """
     with heavy_imports():
         from cw_snapshot.coordinator.cluster.caches.snapshots import are_caches_in_use
+        from cw_snapshot.coordinator.host import restart_time
         from cw_snapshot.coordinator.recovery.resume.job import ResumeOrder, resume_job
         from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
         from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
@@ -151,7 +153,9 @@ def resume_or_run_command(
 
     def restore(restore_request: RestoreRequest, repository: Repository) -> RestoreReport:
         defer_until_supervised()
-        return job.restore(restore_request, repository)
+        # An earlier line of the same script may have started the job.
+        restarted_at = restart_time.of_command(os.environ)
+        return job.restore(replace(restore_request, restarted_at=restarted_at, may_overlap=True), repository)
 
     # An unrelated run may have used the same job id. `is_other_runs` recognizes its snapshots, which must not
     # be resumed. `resume_job` calls `restore` for the others, newest first, until one works.

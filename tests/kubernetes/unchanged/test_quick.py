@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from tests.support.kubernetes.cluster import NODES, until
@@ -95,3 +97,38 @@ def test_a_resumed_job_binds_the_address_of_its_first_pod(labelled) -> None:
     first_address, bound_address = team.written("bound").split()
     (second,) = team.pods("Running")
     assert (first_address, bound_address) == (first["status"]["podIP"], second["status"]["podIP"])
+
+
+def test_an_edit_in_the_queue_is_excused_and_an_init_containers_is_not(labelled) -> None:
+    edited, emptied, configured = teams = [labelled(), labelled(), labelled()]
+    script = "echo >>/data/starts; echo row >>/data/rows; while :; do echo >>/data/steps; sleep 0.3; done"
+    for team in teams:
+        (team.data / "notes").write_text("first")
+        team.kubectl("create", "configmap", "settings", "--from-literal=RATE=1")
+        template = team.template(script=script)
+        (main,) = template["spec"]["containers"]
+        main["envFrom"] = [{"configMapRef": {"name": "settings"}}]
+        init = {"name": "prepare", "command": ["sh", "-c", ": >/data/rows" if team is emptied else ":"]}
+        template["spec"]["initContainers"] = [main | init]
+        team.submit("job", template)
+    for team in teams:
+        team.wait_for_adoption()
+        until("it has begun", (team.data / "steps").exists)
+        team.suspend("job", True)
+        until("it is saved", lambda: not team.all_pods(), 120)  # noqa: B023
+
+    time.sleep(3)  # a file server's clock may differ
+    (edited.data / "notes").write_text("second")
+    configured.kubectl("patch", "configmap", "settings", "-p", '{"data": {"RATE": "2"}}')
+    time.sleep(3)
+    for team in teams:
+        (team.data / "steps").write_text("")
+        team.suspend("job", False)
+    for team in teams:
+        until("it goes on", (team.data / "steps").read_text, 120)
+        assert (team.data / "rows").read_text() == "row\n" * (1 + (team is configured))
+    assert [(team.data / "starts").read_text().count("\n") for team in teams] == [1, 2, 2]
+    assert "ConfigMap" in configured.events("StartedAnew")
+    assert "/data/rows: the file was changed" in emptied.events("StartedAnew")
+    assert "/data/rows: the file was changed" in emptied.kubectl("logs", "job/llama")
+    assert emptied.records()[0]["generation"]["anew_cause"] == "files-changed"

@@ -11,6 +11,7 @@ from datetime import timedelta
 
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
+from cw_snapshot.snapshot.files.container.resume_terms import ResumeTerms
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -44,8 +45,10 @@ class Stored:
         for offset, data in self.streams[record.carried].parts:
             os.pwrite(fd, data, offset)
 
-    def into(self, box: Box, policy: FilePolicy = FilePolicy.REFUSE) -> RestoredChanges:
-        changes = RestoredChanges(self.metadata, root_of(box), policy)
+    def into(
+        self, box: Box, policy: FilePolicy = FilePolicy.REFUSE, terms: ResumeTerms | None = None
+    ) -> RestoredChanges:
+        changes = RestoredChanges(self.metadata, root_of(box), policy, terms)
         changes.plan()
         changes.write(self.restore_pages, "tag", [])
         return changes

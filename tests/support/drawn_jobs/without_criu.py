@@ -152,7 +152,7 @@ class _OtherJobs:
     case: Case
     working: str
 
-    def folders(self) -> dict[str, folders.JobFolders]:
+    def known_folders(self) -> dict[str, folders.JobFolders]:
         if self.case.neighbours_arguments is None:
             return {}
         return {

@@ -22,6 +22,7 @@ from tests.support.kubernetes.deployment import (
     on_node,
     wait_for_agents,
 )
+from tests.support.kubernetes.twin_steps import TEST_FILES
 
 RESUME_WAIT = 40
 POLICY = f"""\
@@ -169,6 +170,8 @@ class LabelledTenant(Tenant):
         training = container.pop("args")
         container["command"] = ["sh", "-c", script] if script else training
         container["env"][0]["value"] = str(pods)
+        if script:
+            container["env"].append({"name": "CW_HARMLESS_FILES", "value": TEST_FILES})
         del spec["terminationGracePeriodSeconds"], spec["volumes"][0], container["volumeMounts"][0]
         assert "cw" not in json.dumps(template) or script
         return template

@@ -7,6 +7,10 @@ from pathlib import Path
 
 from tests.support.engine import eventually, whole_lines
 
+TEST_FILES = "steps:steps.*:start:starts:signalled:signals.*:strict:end:fail-*"
+"""The files by which tests watch and steer their jobs. They are no results."""
+DECLARATION = f"CW_HARMLESS_FILES='{TEST_FILES}'"
+
 
 @dataclass(frozen=True)
 class TwinSteps:

@@ -1,7 +1,8 @@
 """Writes the job's files into the volumes of its new pod, with that pod's credentials.
 
 A missing file is made. One that exists stays if the volume is the very folder that was taken, as a shared
-volume's would. In another folder it stays if it has the same bytes, and is otherwise renamed to a backup.
+volume's would. In another folder it stays if it has the same bytes, and is otherwise renamed to a backup,
+unless it may be somebody else's.
 
 Invariant: nothing is deleted that the restore has not made, and no file has its name before it is whole.
 """
@@ -29,6 +30,7 @@ from cw_snapshot.snapshot.files.container.changes_format import (
     ChangeType,
 )
 from cw_snapshot.snapshot.files.container.changes_walk import VANISHED, opened_beneath
+from cw_snapshot.snapshot.files.container.resume_terms import ResumeTerms
 from cw_snapshot.snapshot.files.container.volumes import marks
 from cw_snapshot.snapshot.files.container.volumes.take import folder_identity
 from cw_snapshot.snapshot.files.container.volumes.walk import OURS
@@ -47,15 +49,25 @@ class RestoredVolumes:
     """The volumes of one restore. Call the methods in the order they are defined.
 
     :param may_replace: whether a file that differs may be renamed, as with `--files rewind`.
+    :param terms: limit that to the job's own files.
     """
 
     def __init__(
-        self, summary: ChangesSummary, root: ContainerRoot, areas: WritableAreas, *, may_replace: bool
+        self,
+        summary: ChangesSummary,
+        root: ContainerRoot,
+        areas: WritableAreas,
+        *,
+        may_replace: bool,
+        terms: ResumeTerms | None = None,
     ) -> None:
         self._stored = summary.volumes
         self._root = root
         self._areas = areas
         self._may_replace = may_replace
+        self._terms = terms
+        marked = marks.read_volumes(root, areas) if self._stored else {}
+        self._of_pod = {point for point, volume in marked.items() if volume["kind"] == "pod"}
         self._job = credentials.of_container(root) if self._stored else None
         mounts = {mount.point: mount for mount in parse_mounts(root.mountinfo)}
         writable = [point for point in self._stored if point in mounts and not mounts[point].read_only]
@@ -78,6 +90,11 @@ class RestoredVolumes:
         with suppress(OSError):  # another mount hides it
             return folder_identity(point, self._root) == self._stored[point]["identity"]
         return False
+
+    def is_on_other_folder(self, path: str) -> bool:
+        """Return whether a path lies on a volume that has stayed behind, so that the job's files are made."""
+        point = innermost(path, self._areas.points)
+        return point in self._stored and point not in self._same
 
     def write(
         self, entries: Mapping[str, ChangeEntry], contents: ChangedContents, tag: str, notes: list[str]
@@ -209,6 +226,10 @@ class RestoredVolumes:
             raise OSError(errno.EISDIR, "the job had a file where this volume has a folder")
         if not self._may_replace:
             raise OSError(errno.EEXIST, "this volume has another file there; `--files rewind` renames that")
+        # Only the pod's init containers have written to a volume that was made for it.
+        is_shared = innermost(path, self._stored) not in self._of_pod
+        if self._terms and is_shared and not self._terms.may_be_jobs(present):
+            raise self._terms.refusal(evidence=[f"{path}: this node's volume has somebody else's file there"])
         with credentials.as_ourselves():
             is_in_use = any(holders.of_file(path, present))
         if is_in_use:

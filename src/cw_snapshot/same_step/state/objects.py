@@ -20,6 +20,8 @@ from typing import Any, Callable
 
 import torch
 
+from .open_files import OpenFile
+
 SCALARS = frozenset((type(None), bool, int, float, str))
 CONTAINERS = (dict, list, set, deque, types.CellType)
 _MOST_ITEMS = 1000
@@ -54,7 +56,7 @@ def _find_category(kind: type) -> str:
     object     searched through its attributes
     """
     package = str(kind.__module__).partition(".")[0]
-    if issubclass(kind, (torch.Tensor, torch.Generator, random.Random, itertools.count)):
+    if issubclass(kind, (torch.Tensor, torch.Generator, random.Random, itertools.count, OpenFile)):
         return "" if issubclass(kind, random.SystemRandom) else "value"
     if package == "numpy" and kind.__name__ in ("Generator", "RandomState", "ndarray"):
         return "value"

@@ -12,6 +12,7 @@ import torch
 
 from ..plan import UNWATCHED_STEPS
 from .objects import ObjectsById, find_state, users_globals
+from .open_files import open_files
 from .training_state import TrainingState
 from .watch import StateWatch
 
@@ -58,4 +59,4 @@ class PeriodicSearch:
                     new_models.append(candidate)
                     state.add_model(candidate)
                     state.taint()
-        return StateWatch(state.modules, {**lasting, **rescued}), new_models
+        return StateWatch(state.modules, {**lasting, **rescued, **open_files()}), new_models

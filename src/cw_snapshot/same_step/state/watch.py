@@ -72,7 +72,7 @@ def _version(value: Any) -> Any:
         return value.flat[:_MOST_ARRAY_ITEMS].tobytes()
     if hasattr(value, "get_state"):  # NumPy's RandomState
         return [part.tobytes() if hasattr(part, "tobytes") else part for part in value.get_state()]
-    # NumPy's Generator, or an `itertools.count`.
+    # NumPy's Generator, an `itertools.count`, or an `OpenFile`.
     return str(value.bit_generator.state if hasattr(value, "bit_generator") else value)
 
 

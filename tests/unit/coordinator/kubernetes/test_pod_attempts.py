@@ -123,3 +123,7 @@ def test_init_containers_wait_while_an_evicted_pod_may_be_saved(run):
     assert run.control.must_delay_init_containers("team", "c")
     run.now += 101
     assert not run.control.must_delay_init_containers("team", "c")
+    first_start = run.now
+    run.now += 100
+    assert not run.control.must_delay_init_containers("team", "c")
+    assert run.record.generation.restarted_at == first_start

@@ -112,3 +112,11 @@ def test_containers_without_stay_are_named_before_a_loss(tmp_path: Path) -> None
     ward.dead, ward.result = {"a"}, "containers-cannot-stay"
     ward.wait(times=6)
     assert (shown(ward), len(ward.commands)) == ([("recover", "containers-cannot-stay")], 1)
+
+
+def test_changed_files_are_alerted_once_and_not_tried_again(tmp_path: Path) -> None:
+    ward = containers(tmp_path)
+    ward.dead, ward.result = {"a"}, "files-changed"
+    ward.wait(times=60)
+    assert (shown(ward), len(ward.commands)) == ([("recover", "files-changed")], 1)
+    assert ward.events() == ["files-changed"]

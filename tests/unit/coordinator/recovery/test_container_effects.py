@@ -24,7 +24,7 @@ from tests.support.coordinator.index import on_nodes
 
 PLAIN = Knowledge(JobKind.CONTAINERS, JobAssessment())
 HOOKED = replace(PLAIN, has_hook=True, needs_rescue=True)
-BEFORE = SimpleNamespace(loss=JobAssessment(survivors={0: TreeRecord("n1", 0, 0, "running")}))
+BEFORE = SimpleNamespace(places=lambda _: [("n1", 0), ("n3", 8)], file_policy=lambda: FilePolicy.KEEP)
 RESTORED = [TreeRecord(node, tree, 1, "running", restored_from="s") for tree, node in enumerate(["n1", "n3"])]
 
 
@@ -100,7 +100,6 @@ def test_only_a_named_spare_must_be_idle(command, effects, if_idle, spares, chec
 def test_a_rescue_needs_the_hook_and_a_lost_tree(command, effects):
     assert [effects.choose_replacements(known).needs_rescue for known in (PLAIN, HOOKED)] == [False, True]
     command.rollback.plan.return_value = {}
-    command.rollback.survey.return_value = SimpleNamespace(loss=SimpleNamespace(survivors=RESTORED))
     assert not ContainerEffects(command).choose_replacements(HOOKED).needs_rescue
 
 

@@ -146,11 +146,12 @@ def test_a_rivals_restore_is_neither_killed_nor_an_obstacle(monkeypatch, caller,
     if lacking == "spare":
         cluster.answers["n4"] = answer()
     offer = SimpleNamespace(commit=SimpleNamespace(nodes=NODES[:3]))
-    offered = SimpleNamespace(snapshots=[] if lacking else [offer], outdated=False, notes=[])
+    offered = SimpleNamespace(snapshots=[] if lacking else [offer], outdated=False, notes=[], repository=None)
     end_survivors = MagicMock(return_value=None)
     monkeypatch.setattr(ContainerRollback, "is_restoring", is_restoring)
     monkeypatch.setattr(recovery_steps, "own_snapshots", lambda *_: nullcontext(offered))
     monkeypatch.setattr(recovery_steps, "has_hook", lambda _: False)
+    monkeypatch.setattr(recovery_steps.StandbyRecoverySteps, "_check_files", lambda *_: None)
     monkeypatch.setattr(recovery_steps.audit, "action", lambda *_, **__: nullcontext())
     monkeypatch.setattr(recovery_steps.StandbyRecoverySteps, "end_survivors", end_survivors)
     assert bool(stay._survey_and_act(caller)["obstacle"]) == bool(lacking and not rival)

@@ -1,0 +1,40 @@
+"""What the default of `--files` allows a restore to do with the files that it finds in a container (P17)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.errors import CwError
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeTerms:
+    """The times are the job's, in seconds since 1970."""
+
+    began_at: float
+    snapshot_at: float
+    ended_at: float
+    may_be_result: Callable[[str], bool]
+    """Says whether a path lies where the job works, and is not harmless."""
+    refusal: type[CwError]
+    """The error for a file that can't be put back."""
+
+    def may_be_jobs(self, file: os.stat_result) -> bool:
+        """Return whether a file on another disk may be from the job's earlier stay there."""
+        return self.began_at <= file.st_ctime <= self.ended_at
+
+    def is_lost_work(self, path: str, file: os.stat_result) -> bool:
+        """Return whether the job would meet a file of its container that the snapshot lacks."""
+        return file.st_ctime > self.snapshot_at and self.may_be_result(path)
+
+
+def hides_image_file(upper: Path, path: str) -> bool:
+    """Return whether a file in an overlay's upper layer is a changed copy of one of the image."""
+    with suppress(FileNotFoundError):
+        attributes = os.listxattr(f"{upper}{path}", follow_symlinks=False)
+        return any(attribute.endswith(".overlay.origin") for attribute in attributes)
+    return False

@@ -1,0 +1,55 @@
+"""Finds the files that the script has open for writing, so that `watch.py` sees a region write to one.
+
+A restore cuts such a file back to the snapshot. A replay that skipped the region would lose its rows.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import itertools
+import re
+import weakref
+from typing import Any
+
+_KINDS = frozenset((io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom))
+_NO_RESULTS = re.compile(
+    r"^(<|/dev/|/proc/)|[/._-](log|stdout|stderr)(\.txt|\.\d+)?$|\.tfevents\."
+    r"|\.(out|err|wandb|pt|pth|bin|ckpt|distcp|safetensors)$",
+    re.IGNORECASE,
+)
+"""Matches the paths of logs, and of checkpoints, which another thread may be writing."""
+
+
+class OpenFile:
+    """A watched file. Its text is its position. It does not keep the file open."""
+
+    def __init__(self, file: Any) -> None:
+        self._file = weakref.ref(file)
+
+    def __str__(self) -> str:
+        file = self._file()
+        try:
+            return str(file.tell()) if file else ""
+        except (OSError, ValueError, RuntimeError):  # it is closed, a pipe, or in use by a signal's handler
+            return ""
+
+
+def _path_of(file: Any) -> str:
+    """Return "" unless it is a named file that is open for writing."""
+    try:
+        return file.name if isinstance(file.name, str) and file.writable() else ""
+    except (AttributeError, ValueError):
+        return ""
+
+
+def open_files() -> dict[int, tuple[str, Any]]:
+    """Return an `OpenFile` for each, with its path, by id."""
+    # One call in C reads all objects. Python code would let other threads run while we hold their tuples.
+    objects, copies = itertools.tee(itertools.chain.from_iterable(map(gc.get_objects, [None])))
+    files = list(itertools.compress(objects, map(_KINDS.__contains__, map(type, copies))))
+    paths = [(_path_of(file), file) for file in files]
+    results = [(path, file) for path, file in paths if path and not _NO_RESULTS.search(path)]
+    wrapped = {id(file.buffer) for _, file in results if isinstance(file, io.TextIOWrapper)}
+    watched = [(f"the file {path}", OpenFile(file)) for path, file in results if id(file) not in wrapped]
+    return {id(file): (name, file) for name, file in watched}
