@@ -245,6 +245,9 @@ class HollowRestore(TreeBuilder):
     def plan(self, *_: object) -> tuple[list[Finding], list[object]]:
         return [], [FileDecision(_LOG, FileAction.APPEND, "the job appends to it")]
 
+    def renew_time_budget(self, _began: float) -> None:
+        """No job here has one."""
+
     def file_changes(self) -> TreeFileChanges:
         return no_changes()
 

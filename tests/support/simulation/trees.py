@@ -223,6 +223,9 @@ class TreeRestore(_Builder):
             raise FilesDifferError(count=1, evidence=["an input is missing"])
         return [], []
 
+    def renew_time_budget(self, _began: float) -> None:
+        """No job here has one."""
+
     def file_changes(self) -> TreeFileChanges:
         return no_changes()
 
