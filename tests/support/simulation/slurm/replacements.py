@@ -116,6 +116,7 @@ def _stand_ins() -> dict[str, object]:
         # /proc.
         "snapshot.kernel.procfs:read_stat": _read_stat,
         "snapshot.kernel.procfs:children": _children,
+        "snapshot.kernel.procfs:ns_pid": lambda pid: pid,
         "snapshot.kernel.procfs:ns_session": lambda pid: pid,
         "snapshot.kernel.orphans:children_by_age": _children,
         "snapshot.kernel.orphans:living": list,
