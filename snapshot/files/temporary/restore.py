@@ -216,7 +216,9 @@ class RestoredTemporaryFiles:
                 and file_stat.st_size == record.size
                 and file_stat.st_uid == record.uid
             )
-            if may_be_equal and file_stat.st_mtime_ns == record.mtime_ns:
+            # `cp -p` and `tar` set the mtime of a file that they have written.
+            trusts_mtime = not (rollback and rollback.is_later(file_stat))
+            if may_be_equal and trusts_mtime and file_stat.st_mtime_ns == record.mtime_ns:
                 return
             if may_be_equal and digest(file.path, record.size, sampled=False) == record.digest:
                 return

@@ -73,9 +73,13 @@ class TemporaryRollback:
         is_kept = self._terms.policy in (FilePolicy.KEEP, FilePolicy.REDIRECT)
         return bool(self._top_of(path)) and not is_kept and not self._terms.is_harmless(path)
 
+    def is_later(self, now: os.stat_result) -> bool:
+        """Return whether an entry has been changed in any way since the snapshot."""
+        return now.st_ctime > self._terms.snapshot_at
+
     def decide_changed(self, record: FileRecord, now: os.stat_result) -> FileDecision | None:
         """Decide to replace a stored file that has changed, or refuse. None leaves another program's file."""
-        if now.st_uid != record.uid or now.st_ctime <= self._terms.snapshot_at:
+        if now.st_uid != record.uid or not self.is_later(now):
             refusal = self._refusal(record, "another program's file has the name of this temporary file")
             return refusal if self._terms.policy is FilePolicy.CHECK else None
         if now.st_ctime > self._terms.ended_at and self._terms.policy is FilePolicy.REWIND:
@@ -147,7 +151,7 @@ class TemporaryRollback:
                 continue
             with suppress(OSError):  # there is none
                 now = lstat_path(path, self._root)
-                if now.st_uid in self._uids and now.st_ctime > self._terms.snapshot_at:
+                if now.st_uid in self._uids and self.is_later(now):
                     yield ListedEntry(path, now)
 
     def _why_not_jobs(self, entry: ListedEntry) -> str:

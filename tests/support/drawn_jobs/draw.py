@@ -317,12 +317,14 @@ def _with_any_neighbour(chance: random.Random, case: Case, shared: Sequence[str]
         return _with_neighbour(chance, case, choices, 0.4)
     path = shared[0]
     verbs = {verb for verb, target, *_ in case.program if target.startswith(path)}
+    # A neighbour that held such a file open would write on into the deleted one, beside the twin too.
+    is_deleted = ("delete", path) in (*case.handler, *(edit for stop in case.stops for edit in stop.edits))
     if "lock" in verbs:
         choices.append([("lock", f"{path}.lock"), ("update", path), ("close", f"{path}.lock")])
     elif "connect" in verbs:
         connect = next(step for step in case.program if step[0] == "connect" and step[1].startswith(path))
         choices.append([connect, *((verb, connect[1]) for verb in ("insert", "commit", "disconnect"))])
-    elif ("open", path, "a") in case.program and chance.random() < 0.4:
+    elif ("open", path, "a") in case.program and chance.random() < 0.4 and not is_deleted:
         case = _with_neighbour(chance, case, [[("write", path)]], 0.3)
         first = replace(case.stops[0], before_take=[("open", path, "a"), *case.stops[0].before_take])
         return replace(case, stops=[first, *case.stops[1:]], neighbours_end=[("write", path)])

@@ -80,6 +80,15 @@ def _written(operations: Operations) -> set[str]:
     return paths | {f"{dirname(path)}/{rest[0]}" for verb, path, *rest in operations if verb == "rename"}
 
 
+def _made(operations: Operations) -> set[str]:
+    """Like `_written`, but without the renames and deletions of files that were not there."""
+    paths: set[str] = set()
+    for operation in operations:
+        if operation[0] not in ("rename", "delete") or operation[1] in paths:
+            paths |= _written([operation])
+    return paths
+
+
 def _open_after(operations: Operations) -> set[str]:
     last_verbs = {path: verb for verb, path, *_ in operations if verb in ("open", "close")}
     return {path for path, verb in last_verbs.items() if verb == "open"}
@@ -91,7 +100,7 @@ def _blind_spots(case: Case, resumed: list[int]) -> Iterator[BlindSpot]:
         taken = stop if stop.take_at else case.stops[index - 1]
         done = case.program[: taken.take_at]
         lost = case.program[taken.take_at : stop.end_at] + (case.handler if stop.is_save else [])
-        known = _written(done)
+        known = _made(done)
         first_written = _written(lost) - known
 
         before_end = stop.before_end + ([] if stop.take_at else stop.before_take)

@@ -19,6 +19,7 @@ from tests.support.drawn_jobs.without_criu import WithoutCriu, isolate
 
 ROWS = "work/rows.csv"
 OLD_ROWS = "work/out/old.csv"
+SPOOL = "node/tmp/spool"
 DATABASE = "node/tmp/rows.db"
 TRANSACTION = [("connect", DATABASE, "WAL"), ("insert", DATABASE), ("commit", DATABASE)]
 START = ("load", "work/config.yaml")
@@ -33,8 +34,8 @@ def verdict_on(lasting, monkeypatch):
 
 def check(verdict_on, seeds):
     verdicts = [verdict_on(draw(seed)) for seed in seeds]
-    faults = [str(verdict) for verdict in verdicts if verdict.fault]
-    assert not faults, f"{len(faults)} faults:\n" + "\n\n".join(faults[:3])
+    faults = {verdict.case.seed: verdict for verdict in verdicts if verdict.fault}
+    assert not list(faults), str(faults[min(faults)])
     outcomes = Counter(
         "anew" if refusal else "resumed" for verdict in verdicts for refusal in verdict.refusals
     )
@@ -87,6 +88,9 @@ RARELY_DRAWN = {
     ),
     "a file with an old time, written again, and then edited in the queue": plain_case(
         [("append", ROWS), ("backdate", ROWS), ("append", ROWS)], Stop(2, 3, edits=[("append", ROWS)])
+    ),
+    "a temporary file that is written again with the same size and time": plain_case(
+        [("update", SPOOL), ("backdate", SPOOL)] * 2 + [("load", SPOOL)], Stop(2, 4)
     ),
     "a later write-ahead log beside a closed database in a shared TMPDIR": plain_case(
         [*TRANSACTION, ("disconnect", DATABASE), *TRANSACTION, ("disconnect", DATABASE)], Stop(4, 7)
