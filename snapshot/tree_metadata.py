@@ -147,6 +147,8 @@ class TemporaryFilesJson(TypedDict):
     shared: list[_Path]
     own: NotRequired[list[_Path]]
     """The job's outermost temporary files and folders, without its scratch."""
+    doubtful: NotRequired[list[_Path]]
+    """Those of its files that may as well be another program's."""
 
 
 @closed

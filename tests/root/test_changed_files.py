@@ -175,3 +175,15 @@ def test_a_temporary_file_that_has_changed_since_the_end_is_not_replaced(
 
     assert f"{total}: the temporary file has changed after the job's end" in refusal(engine)
     assert total.read_text() == "theirs"
+
+
+def test_a_neighbours_temporary_file_that_the_job_has_only_listed_is_not_put_back(
+    engine, lasting, lose_work, tmpdir_variable
+):
+    # A child is the neighbour. The job learns the file's name from a listing.
+    setup = "os.system('echo 0 > $TMPDIR/theirs-$((4700 + 11))'); seen = os.listdir(os.environ['TMPDIR'])"
+    lose_work(setup, "os.system('echo 1 >> $TMPDIR/theirs-$((4700 + 11))')", "env", tmpdir_variable)
+
+    assert "theirs-4711: the temporary file is not as it was" in refusal(engine)
+    finish(engine, "--files", "rewind")
+    assert (lasting / "tmp/theirs-4711").read_text().count("1") == 12

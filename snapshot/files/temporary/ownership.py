@@ -79,6 +79,8 @@ class TemporaryFileOwnership:
         """The path and inode number of each entry that is not counted as the job's."""
         self.own: set[str] = set()
         """The paths of the job's entries. A folder stands for all below it."""
+        self.doubtful: set[str] = set()
+        """Those of them of which the job has only the bare name in memory, as it has after listing /tmp."""
         self.candidates: dict[str, ListedEntry] = {}
         """The entries for which the job's memory has not been searched yet."""
         self.undecided: set[str] = set()
@@ -203,6 +205,8 @@ class TemporaryFileOwnership:
         names_all_searched = self._claim_if_in_memory(
             path_by_basename, pids, min(budget, _BARE_NAMES_BYTES), queued
         )
+        claimed = self.own.intersection(path_by_basename.values())
+        self.doubtful.update(path for path in claimed if dirname(path) != SHARED_MEMORY)
 
         self.candidates = {}
         for entry in entries:

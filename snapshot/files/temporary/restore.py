@@ -111,6 +111,7 @@ class RestoredTemporaryFiles:
         self._access = access
         self._root = access.root
         self._own = metadata.get(TEMPORARY_KEY, {}).get("own", [])
+        self._doubtful = metadata.get(TEMPORARY_KEY, {}).get("doubtful", [])
         self._uids = {process.get("uid") for process in metadata["processes"]} if self._own else set()
         self._rollback: TemporaryRollback | None = None
         self._known_paths: set[str] = set()
@@ -222,7 +223,10 @@ class RestoredTemporaryFiles:
                 return
             if may_be_equal and digest(file.path, record.size, sampled=False) == record.digest:
                 return
-            decision = rollback.decide_changed(record, file_stat) if rollback else None
+            is_doubtful = record.path in self._doubtful
+            decision = (
+                rollback.decide_changed(record, file_stat, is_doubtful=is_doubtful) if rollback else None
+            )
             if decision:
                 self.decisions.append(decision)
                 return

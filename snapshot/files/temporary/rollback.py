@@ -77,10 +77,17 @@ class TemporaryRollback:
         """Return whether an entry has been changed in any way since the snapshot."""
         return now.st_ctime > self._terms.snapshot_at
 
-    def decide_changed(self, record: FileRecord, now: os.stat_result) -> FileDecision | None:
-        """Decide to replace a stored file that has changed, or refuse. None leaves another program's file."""
-        if now.st_uid != record.uid or not self.is_later(now):
-            refusal = self._refusal(record, "another program's file has the name of this temporary file")
+    def decide_changed(
+        self, record: FileRecord, now: os.stat_result, *, is_doubtful: bool = False
+    ) -> FileDecision | None:
+        """Decide to replace a stored file that has changed, or refuse. None leaves another program's file.
+
+        :param is_doubtful: the take was not sure that the file was the job's.
+        """
+        if is_doubtful or now.st_uid != record.uid or not self.is_later(now):
+            refusal = self._refusal(
+                record, "the temporary file is not as it was, and may be another program's"
+            )
             return refusal if self._terms.policy is FilePolicy.CHECK else None
         if now.st_ctime > self._terms.ended_at and self._terms.policy is FilePolicy.REWIND:
             return None

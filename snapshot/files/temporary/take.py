@@ -301,6 +301,7 @@ class TemporaryFiles:
                 "unstored": unstored.to_json(self.lost, self._listing.entries),
                 "began_ms": self._began_ms,
                 "shared": [path for path in shared if len(path) < _MOST_SHARED_LENGTH][:_MOST_SHARED],
+                "doubtful": sorted(self._ownership.doubtful),
                 "own": [
                     path for path in sorted(self._ownership.own) if is_volatile(path, self._ownership.tmpdirs)
                 ],
