@@ -212,16 +212,8 @@ class RestoredTemporaryFiles:
                 return
             if not rollback and _is_jobs_file(record, file):  # even if the job has written to it since
                 return
-            may_be_equal = (
-                stat.S_ISREG(file_stat.st_mode)
-                and file_stat.st_size == record.size
-                and file_stat.st_uid == record.uid
-            )
             # `cp -p` and `tar` set the mtime of a file that they have written.
-            trusts_mtime = not (rollback and rollback.is_later(file_stat))
-            if may_be_equal and trusts_mtime and file_stat.st_mtime_ns == record.mtime_ns:
-                return
-            if may_be_equal and digest(file.path, record.size, sampled=False) == record.digest:
+            if _is_equal(record, file, trusts_mtime=not (rollback and rollback.is_later(file_stat))):
                 return
             is_doubtful = record.path in self._doubtful
             decision = (
@@ -295,6 +287,15 @@ class RestoredTemporaryFiles:
             link_target = os.pread(stream_fd, record.size, record.pos)
             os.symlink(link_target, name, dir_fd=folder.fd)
             os.chown(name, record.uid, -1, dir_fd=folder.fd, follow_symlinks=False)
+
+
+def _is_equal(record: FileRecord, file: PathHandle, *, trusts_mtime: bool) -> bool:
+    now = file.stat
+    if not stat.S_ISREG(now.st_mode) or (now.st_size, now.st_uid) != (record.size, record.uid):
+        return False
+    if trusts_mtime and now.st_mtime_ns == record.mtime_ns:
+        return True
+    return digest(file.path, record.size, sampled=False) == record.digest
 
 
 def _link_digest(path: str, root: Root) -> str:
