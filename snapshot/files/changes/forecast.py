@@ -89,6 +89,7 @@ def forecast(take: TakenWrites, metadata: TreeMetadata, previous: TreeMetadata |
             "places": _shown_paths([*recorded["places"], *recorded["perhaps"]]),
             "named": _shown_paths(recorded["named"]),
             "lock": _shown(next(filterfalse(harmless.has_file, take.locked), "")),
+            "volumes": recorded.get("volumes", {}),
         },
         "unlisted": _shown_paths(recorded["unfinished"]),
         "database": _shown(min(set(in_use) & set(take.databases), default="")),
