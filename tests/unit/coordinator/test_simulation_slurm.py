@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.simulation.seeds import simulator
+from tests.support.simulation.twins.plan import FIRST_SEED_WITH_ROWS
 from tests.support.tiers.selection import in_merge_tier
 
 FAILED_ONCE = {
@@ -30,3 +31,8 @@ def run():
 @pytest.mark.parametrize("seed", [*range(4), *in_merge_tier(sorted({*range(4, 100), *FAILED_ONCE}))])
 def test_seeds(run, seed: int) -> None:
     assert run(f"slurm:{seed}")["faults"]
+
+
+@pytest.mark.parametrize("number", in_merge_tier(range(30)))
+def test_seeds_with_a_file_of_results(run, number: int) -> None:
+    assert run(f"slurm:{FIRST_SEED_WITH_ROWS + number}")["faults"]

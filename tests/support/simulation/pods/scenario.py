@@ -38,6 +38,11 @@ def _start_command(copy: JobCopy, pod: Pod) -> Rank:
     return rank
 
 
+def _start_unwrapped(copy: JobCopy, pod: Pod) -> Process:
+    copy.run_first_lines()
+    return _start_command(copy, pod).process
+
+
 class PodScenario(TwinScenario):
     _cluster: PodCluster
 
@@ -56,17 +61,17 @@ class PodScenario(TwinScenario):
 
     def _submit(self, copy: JobCopy, *, is_protected: bool) -> None:
         count = copy.kind.ranks + self._extra_nodes
-        start = partial(_start_command, copy)
         if is_protected:
             nodes = [self._unused_nodes.pop(0) for _ in range(count)]
             plane = ControlPlane(api_server, nodes, self._cluster.admit, partial(self._start_standby, copy))
         else:
             nodes = [Machine(f"t{number}", f"127.77.3.{number}") for number in range(1, count + 1)]
-            plane = ControlPlane(MemoryApiServer(), nodes, lambda _: None, lambda pod: start(pod).process)
+            plane = ControlPlane(MemoryApiServer(), nodes, lambda _: None, partial(_start_unwrapped, copy))
         plane.submit(NAMESPACE, copy.name, copy.kind.ranks, self._pods_plan.spec)
         self._planes[copy] = plane
 
     def _start_standby(self, copy: JobCopy, pod: Pod) -> Process:
+        copy.run_first_lines()
         self._cluster.note_pod(pod.machine)
         return PodStandby(pod, copy, self._proc, partial(_start_command, copy, pod)).process
 

@@ -112,6 +112,8 @@ class PlainTask:
 
 
 def start_command(step: Step, rank: int, variables: dict[str, str]) -> Rank | Script:
+    if step.name == BATCH:
+        step.job.copy.run_first_lines()
     is_shell = step.name == BATCH and step.job.uses_srun
     return Script(step, variables) if is_shell else step.start_rank(rank)
 

@@ -17,11 +17,12 @@ from pathlib import Path
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.support.simulation.job import Cause, job
 from tests.support.simulation.scheduler import EPOCH, Machine, scheduler
-from tests.support.simulation.twins.plan import Episode, Handler, JobKind, Loading, TwinPlan
+from tests.support.simulation.twins.plan import Episode, Handler, JobKind, Loading, Rows, TwinPlan
 
 SCRATCH = "scratch"
 """A small file that the job keeps open. So a snapshot stores it, and a restore makes it again."""
 RESULT = "result"
+ROWS = "rows.csv"
 _CHECKPOINT = "checkpoint-"
 _KEPT_CHECKPOINTS = 2
 _ASKS_STATUS_BEFORE = 2
@@ -52,6 +53,8 @@ class Memory:
     """Those that it believes to exist."""
     has_signal: bool = False
     handled_for: int = 0
+    rows: str = ""
+    """In a dump, what the job's file of results held at that instant."""
 
 
 @dataclass(frozen=True)
@@ -133,6 +136,7 @@ class Rank:
     def dump(self) -> Memory:
         memory = deepcopy(self.attempt.memory)
         memory.has_signal |= self._has_pending_signal
+        memory.rows = self.attempt.copy.rows
         return memory
 
     def pause(self) -> None:
@@ -188,6 +192,8 @@ class Attempt:
         """When all its ranks first ran."""
         self.ended_at: float | None = None
         """When the first of its ranks ended."""
+        self.first_rows = ""
+        """What its file of results held at `began_at`."""
         self.signalled_at: float | None = None
         self.has_handled_signal = False
         self.has_failed_by_itself = False
@@ -216,6 +222,7 @@ class Attempt:
     def on_resume(self, rank: Rank) -> None:
         if self.runs and self.began_at is None:
             self.began_at = scheduler.now
+            self.first_rows = self.copy.rows
         for other in self.copy.attempts:
             if other is not self and other.runs:
                 self.copy.overlaps.append(f"{rank} runs while {other} does")
@@ -238,6 +245,8 @@ class Attempt:
         memory = self.memory
         memory.step += 1
         copy.output.append(f"step {memory.step}")
+        if copy.kind.rows is not Rows.NONE:
+            copy.write(ROWS, f"{copy.rows}{memory.step}\n")
         every = copy.kind.checkpoint_every
         if every and memory.step % every == 0:
             self._write_checkpoint()
@@ -327,6 +336,16 @@ class JobCopy:
     @property
     def folder(self) -> str:
         return f"/home/owner/{self.name}"
+
+    @property
+    def rows(self) -> str:
+        return self.files[ROWS].content if ROWS in self.files else ""
+
+    def run_first_lines(self) -> None:
+        """Do what the script does before the training, or what an init container does."""
+        if self.kind.script_empties_rows:
+            scheduler.note(f"{self.name}'s script empties {ROWS}", "job")
+            self.write(ROWS, "")
 
     def command(self) -> list[str]:
         """Return what its script would run now."""

@@ -1,4 +1,4 @@
-"""Compares a job with its twin (P15), and with what the product's status has promised (P16).
+"""Compares a job with its twin (P15, P17), and with what the product's status has promised (P16).
 
 It reads only the models of the two jobs, never a record of the product's, and shares no rule with it.
 The price that P15 allows is spelled out here and nowhere else.
@@ -17,7 +17,7 @@ from tests.support.simulation.twins.job import (
     TrueSnapshot,
     checkpoint_steps,
 )
-from tests.support.simulation.twins.plan import PLAIN_HANDLERS, End, Handler, Loading, Trouble
+from tests.support.simulation.twins.plan import PLAIN_HANDLERS, End, Handler, Loading, Rows, Trouble
 
 _TICK = 1.0
 """The job acts once a second, so its times are no more exact than this."""
@@ -42,6 +42,7 @@ def differences(ours: JobCopy, twin: JobCopy) -> list[str]:
     for own, twins in zip_longest(ours.interruptions, twin.interruptions[: len(ours.interruptions)]):
         lines += _promise(own, twins)
     lines += _unprovoked_ends(ours)
+    lines += _rows(ours)
     if RESULT in ours.files and RESULT in twin.files:
         lines += _output_and_files(ours, twin)
     return lines
@@ -229,6 +230,13 @@ def _unprovoked_ends(ours: JobCopy) -> Iterator[str]:
             yield f"P15 ended: {attempt} was ended at step {attempt.memory.step}, without any event"
 
 
+def _rows(ours: JobCopy) -> Iterator[str]:
+    for attempt in ours.attempts:
+        if attempt.is_resumed and attempt.began_at and attempt.first_rows != attempt.memory.rows:
+            counts = [len(rows.split()) for rows in (attempt.first_rows, attempt.memory.rows)]
+            yield f"P17 rows: {attempt} has resumed beside {counts[0]} rows, and its snapshot had {counts[1]}"
+
+
 def _output_and_files(ours: JobCopy, twin: JobCopy) -> Iterator[str]:
     missing = set(twin.output) - set(ours.output)
     if missing:
@@ -295,6 +303,12 @@ def _has_had_a_later_fault(interruption: Interruption, snapshot: TrueSnapshot) -
     if interruption.episode.trouble in _TAKE_AWAY_A_RESUME:
         return True
     copy = interruption.attempt.copy
+    # An open file is put back, but not a closed one, and not after the script has run again.
+    if copy.kind.script_empties_rows:
+        return True
+    has_lost_work = interruption.attempt.memory.step > snapshot.step and not _is_saved(interruption)
+    if copy.kind.rows is Rows.CLOSED and has_lost_work:
+        return True
     # A script that passes its newest checkpoint changes the arguments by itself.
     anew = _next_attempt(interruption)
     if anew and anew.memory.command != interruption.attempt.memory.command:

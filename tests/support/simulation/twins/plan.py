@@ -31,6 +31,14 @@ class Loading(StrEnum):
     NEVER = "never loads one"
 
 
+class Rows(StrEnum):
+    """How a job appends a row to its file of results in each step."""
+
+    NONE = "has no such file"
+    OPEN = "keeps it open"
+    CLOSED = "closes it each time"
+
+
 class End(StrEnum):
     PREEMPTION = "preemption"
     NODE_DEATH = "node death"
@@ -62,6 +70,9 @@ class JobKind:
     handler_seconds: int = 2
     crashes_after: int = 3
     """The seconds after which a rank exits with 1 when a peer is gone."""
+    rows: Rows = Rows.NONE
+    script_empties_rows: bool = False
+    """Whether the lines before `srun`, or an init container, empty that file."""
 
     @property
     def has_handler(self) -> bool:
@@ -105,6 +116,8 @@ PLAIN_HANDLERS = (Handler.EXITS_0, Handler.EXITS_1, Handler.CLEANS_UP)
 _MAY_BEGIN_EARLY = (Trouble.SLOW_STORE, Trouble.FULL_STORE, Trouble.TAKES_FAIL, Trouble.NO_RUNNER)
 _LONG_LEAD = 125
 """In so many steps, a snapshot ceases to be fresh."""
+FIRST_SEED_WITH_ROWS = 10_000
+"""The jobs of lower seeds have no file of results, which would often keep them from resuming."""
 
 
 def _kind(chance: random.Random, handlers: Sequence[Handler]) -> JobKind:
@@ -143,6 +156,19 @@ def _episode(chance: random.Random, after_step: int) -> Episode:
 def twin_plan(seed: int, handlers: Sequence[Handler] = PLAIN_HANDLERS) -> TwinPlan:
     """Return a seed's plan. `handlers` are those that are possible under the scheduler."""
     chance = random.Random(f"twins {seed}")  # noqa: S311
+    plan = _plan(chance, handlers)
+    if seed < FIRST_SEED_WITH_ROWS:
+        return plan
+    jobs = (
+        replace(
+            kind, rows=chance.choice((Rows.OPEN, Rows.CLOSED)), script_empties_rows=chance.random() < 0.35
+        )
+        for kind in plan.jobs
+    )
+    return replace(plan, jobs=tuple(jobs))
+
+
+def _plan(chance: random.Random, handlers: Sequence[Handler]) -> TwinPlan:
     first = _episode(chance, chance.choice((0, 15, 15)))
     upload_seconds = chance.choice((0.5, 2.0, 2.0, 6.0))
     if chance.random() < 0.08:

@@ -10,13 +10,15 @@ import json
 import signal
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
 
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.files.changes.rule import FilesChangedError, JobGap, TreeFileChanges, no_changes
 from cw_snapshot.snapshot.files.later.entries import PostSnapshotEntry
 from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.restore.target import PlaceholderUnusableError
 from cw_snapshot.snapshot.runtimes import lookup
 from cw_snapshot.storage.backends import layout
@@ -30,7 +32,17 @@ from tests.support.simulation.replacements import _product, _rebind, _returning,
 from tests.support.simulation.repository import backend
 from tests.support.simulation.scheduler import EPOCH, scheduler
 from tests.support.simulation.twins import repository
-from tests.support.simulation.twins.job import SCRATCH, Attempt, JobCopy, Memory, Rank, TrueSnapshot
+from tests.support.simulation.twins.job import (
+    ROWS,
+    SCRATCH,
+    Attempt,
+    JobCopy,
+    JobFile,
+    Memory,
+    Rank,
+    TrueSnapshot,
+)
+from tests.support.simulation.twins.plan import Rows
 
 copies: dict[str, JobCopy] = {}
 """The jobs that the product sees, by their folders."""
@@ -134,7 +146,41 @@ class TreeRestore(trees.TreeRestore):
         super().__init__(metadata, **options)
         self._dump = _dumps[metadata["dump"]]
         self._into = into
+        self._gap: JobGap = options["setting"].gap
         _usable(into)
+
+    @property
+    def _changed_rows(self) -> JobFile | None:
+        copy = self._dump.copy
+        return None if copy.rows == self._dump.memory.rows else copy.files[ROWS]
+
+    def plan(self, *options: object) -> tuple[list[Finding], list[object]]:
+        planned = super().plan(*options)
+        copy = self._dump.copy
+        rows = self._changed_rows
+        if rows and copy.kind.rows is Rows.OPEN:
+            is_jobs_change = EPOCH + rows.written_at <= self._gap.ended_at
+            if not (is_jobs_change and rows.content.startswith(self._dump.memory.rows)):
+                raise FilesChangedError(evidence=[f"{copy.folder}/{ROWS}: it can't be put back"])
+        return planned
+
+    def file_changes(self) -> TreeFileChanges:
+        """Report the file of results as the real comparison would, by the restore's own times."""
+        copy = self._dump.copy
+        path = f"{copy.folder}/{ROWS}"
+        rows = self._changed_rows
+        report: TreeFileChanges = {**no_changes(), "places": [copy.folder]}
+        if not rows:
+            return report
+        if self._number == 0:
+            has_run_on = self._gap.has_lost_work or copy.kind.has_handler
+            in_queue = not has_run_on and self._gap.is_in_queue(EPOCH + rows.written_at, is_local=False)
+            change = {"path": path, "what": "the file was changed", "folder": copy.folder, "inode": 1}
+            report["changes"] = [{**change, "in_queue": in_queue}]
+        # Only the last rank has it open, so with two ranks the first takes it for a closed file.
+        if copy.kind.rows is Rows.OPEN and self._number == copy.kind.ranks - 1:
+            report |= {"handled": {path: 1}, "put_back": [path]}
+        return report
 
     def later_files(self, *_: object) -> _LaterFiles:
         return _LaterFiles(self._dump)
@@ -144,6 +190,11 @@ class TreeRestore(trees.TreeRestore):
             if attempt.runs:
                 scheduler.fail(f"P10 twice: a restore rewinds the job's files while {attempt} runs")
         self._dump.copy.write(SCRATCH, "")
+        rows = self._changed_rows
+        if rows and self._dump.copy.kind.rows is Rows.OPEN:
+            self._dump.copy.files[ROWS] = replace(
+                rows, content=self._dump.memory.rows, written_at=self._dump.at
+            )
 
     def skeleton(self) -> None:
         trees._work("enter the container", None, 0.05)
