@@ -98,7 +98,7 @@ def test_a_take_warns_of_a_closed_file_that_has_changed_since_the_previous_one(e
 
 
 def test_the_owner_declares_a_file_harmless(engine, lasting, lose_work):
-    lose_work(*CLOSED_ROWS, "env", "CW_HARMLESS_FILES=samples:*.csv")
+    lose_work(*CLOSED_ROWS, "env", "CW_HARMLESS_FILES=samples:plots, *.csv")
 
     finish(engine)
 
@@ -187,3 +187,16 @@ def test_a_neighbours_temporary_file_that_the_job_has_only_listed_is_not_put_bac
     assert "theirs-4711: the temporary file is not as it was" in refusal(engine)
     finish(engine, "--files", "rewind")
     assert (lasting / "tmp/theirs-4711").read_text().count("1") == 12
+
+
+def test_a_file_that_is_named_after_an_output_option_is_compared(engine, lasting):
+    (lasting / "work").mkdir()
+    engine.job("job", ["sh", "-c", "sleep 600; exit", "--out", lasting / "run1"], cwd=lasting / "work")
+    engine.take("job")
+    (lasting / "run12.csv").write_text("another run's")
+    (lasting / "run1.csv").write_text("rows")
+    engine.ok("stop", "job")
+
+    refused = refusal(engine)
+    assert f"{lasting}/run1.csv: it is new" in refused
+    assert "run12" not in refused

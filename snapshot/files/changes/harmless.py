@@ -15,7 +15,7 @@ from posixpath import dirname
 from cw_snapshot.snapshot.files.kinds import LOG_NAME, is_checkpoint_folder
 
 VARIABLE = "CW_HARMLESS_FILES"
-"""In a job's environment: shell patterns of further harmless files and folders, between colons."""
+"""In a job's environment: shell patterns of further harmless files and folders, split at : or ,."""
 ADVICE = (
     f"if it does no harm to repeat these writes, start the job with the file's name in {VARIABLE}: "
     "patterns between colons, or `*` if all its work may be repeated"

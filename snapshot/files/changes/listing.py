@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
+from pathlib import Path
 
 from blake3 import blake3
 
@@ -63,14 +64,15 @@ def list_folder(
 ) -> FolderListing | None:
     """Return a folder's listing; None if all of it is harmless.
 
-    :param only: look for just these names.
+    :param only: look for just these names. One that ends with `*` stands for files such as NAME.csv.
     :param data_sets: the suffixes of its data sets; None to find them.
     :raises FolderTooLargeError: it has more than `most` names.
     :raises OSError: it is gone, or closed to the user.
     """
     with open_path(path, root) as folder:
-        names = only
-        if names is None:
+        if only is not None:
+            names = _with_prefixed(folder.path, only)
+        else:
             with os.scandir(folder.path) as entries:
                 names = [entry.name for entry in islice(entries, most + 1)]
             if len(names) > most:
@@ -87,6 +89,16 @@ def list_folder(
             if kind in _COMPARED_TYPES and not harmless.has_entry(path, name, is_folder=kind == stat.S_IFDIR):
                 listing.entries[name] = entry
     return listing
+
+
+def _with_prefixed(folder: Path, names: Sequence[str]) -> list[str]:
+    prefixes = tuple(name[:-1] + separator for name in names if name.endswith("*") for separator in "._-")
+    if not prefixes:
+        return list(names)
+    with os.scandir(folder) as entries:
+        # A folder of such a name is more likely that of another run.
+        files = (entry.name for entry in islice(entries, MOST_EXAMINED_OF_FOLDER) if not entry.is_dir())
+        return list(dict.fromkeys([*names, *(name for name in files if name.startswith(prefixes))]))
 
 
 def _without_data_sets(

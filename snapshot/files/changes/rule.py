@@ -30,8 +30,9 @@ class FilesChangedError(CwError):
     """The job's files have changed since its snapshot, and can't be put back; nothing was started. Resumed
     beside them, the job could repeat or lose results.
 
-    Fix: start the job from the beginning. If these changes do no harm, restore with `--files rewind`, and set
-    CW_HARMLESS_FILES for the job's later runs (docs/guides/files.md).
+    Fix: start the job from the beginning, with `cw-snapshot run`. If the listed changes do no harm, restore
+    with `--files set-aside`, and set CW_HARMLESS_FILES for the job's later runs. That option puts the job's
+    open files back, whoever has written them, and leaves the closed ones as they are (docs/guides/files.md).
     """
 
     code = "files-changed"

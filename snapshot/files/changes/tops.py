@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -116,13 +117,15 @@ def find_tops(
     for path in dict.fromkeys([*from_command["named"], *outputs, *links]):
         folder, name = _real_place(path, root)
         if folder and not is_skipped(join(folder, name)) and not harmless_files.has_folder(folder):
-            tops.single_names.setdefault(folder, []).append(name)
+            # An option such as `--out results/run1` may give the start of several names.
+            is_prefix = path in from_command["outputs"] and len(name) < _LONGEST_NAME
+            tops.single_names.setdefault(folder, []).extend([name, f"{name}*"] if is_prefix else [name])
     return tops
 
 
 def _declared(job: JobPaths, root: Root) -> list[str]:
     """Return the owner's patterns of harmless files, and the folders that its variables declare as caches."""
-    patterns = [pattern.strip() for pattern in job.variables.get(harmless.VARIABLE, "").split(":")]
+    patterns = [pattern.strip() for pattern in re.split("[:,]", job.variables.get(harmless.VARIABLE, ""))]
     caches = (path for name, path in job.path_variables.items() if harmless.CACHE_VARIABLE.fullmatch(name))
     real_caches = (real_folder(path, root) or path for path in caches)
     return list(filter(None, [*patterns, *real_caches]))[:_MOST_PATTERNS]

@@ -17,8 +17,8 @@ _OPTIONS = {
     FilePolicy.REDIRECT: "as root, `restore --files redirect DIR`",
 }
 _EFFECTS = {
-    FileAction.REWIND: "cuts the file back and saves the tail beside it",
-    FileAction.REWRITE: "puts the snapshot's copy back and saves the changed file beside it",
+    FileAction.REWIND: "cuts the file back and keeps the tail",
+    FileAction.REWRITE: "puts the snapshot's copy back and keeps the changed file",
     FileAction.CREATE: "recreates it",
     FileAction.CREATE_EMPTY: "begins it empty",
     FileAction.REDIRECT: "gives the job a copy as of the snapshot",
