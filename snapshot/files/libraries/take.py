@@ -29,7 +29,7 @@ from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.libraries.selection import MappedLibrary, choose, is_system
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, primary_records
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.roots import Root, has_nodes_files
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
@@ -151,7 +151,7 @@ class TakenLibraries:
                 continue
             if OLD_COPY.fullmatch(record.path):
                 # Only root can open an earlier restore's copy, so first make sure that it really is one.
-                is_real = access.root == ROOT and is_old_copy(record.path)
+                is_real = has_nodes_files(access.root) and is_old_copy(record.path)
                 source = _open_input(record, ROOT) if is_real else None
             else:
                 source = access.call(partial(_open_input, record, access.root))
