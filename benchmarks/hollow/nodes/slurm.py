@@ -10,6 +10,7 @@ from benchmarks.hollow.nodes.node import this_node
 from benchmarks.hollow.nodes.patching import multiply, nothing, rebind, returning
 from benchmarks.hollow.nodes.trees import find, processes
 from benchmarks.hollow.scenario import COMMAND, SLURM_JOB
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.local_socket import SocketPeer
@@ -17,6 +18,7 @@ from cw_snapshot.coordinator.protocol.messages.slurm import StepOnNode
 from cw_snapshot.coordinator.records.slurm.local_tasks import WrapperFacts
 from cw_snapshot.coordinator.slurm.node import on_begin, tasks
 from cw_snapshot.coordinator.slurm.node.caller import CallingTask
+from cw_snapshot.coordinator.slurm.node.step_reporter import report_steps
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 
@@ -25,6 +27,7 @@ _WAIT_SECONDS = 86400
 _POLLS_A_SECOND = 100
 """Of all waiting tasks together: what this machine can afford beside the restore."""
 _log = logging.getLogger(__name__)
+_reporting: set[str] = set()
 
 
 class HollowTask(TreeParent):
@@ -70,13 +73,20 @@ class RequeuedTask(HollowTask):
         self.waits = False
 
 
+def _report_steps(node: str, settings: Settings) -> None:
+    """Of the agent's service for tasks, the runner needs the reports. No task here uses its socket."""
+    if node not in _reporting:
+        _reporting.add(node)
+        runtime.start_thread(report_steps, node, settings, name="steps")
+
+
 def _local_daemons() -> list[tuple[int, SlurmStepId]]:
     here = (process for process in list(processes.values()) if process.node is this_node())
     return [(process.pid, _STEP) for process in here if isinstance(process, HollowTask)]
 
 
 def _describe(daemon: int, *_: object, **__: object) -> StepOnNode:
-    return StepOnNode(tasks=[tasks.wrapped_task(daemon)], reason="", evidence="")
+    return StepOnNode(tasks=[tasks.wrapped_task(daemon)], reason="", evidence="", logs={})
 
 
 def replace_tasks(patience: int) -> None:
@@ -85,11 +95,13 @@ def replace_tasks(patience: int) -> None:
         {
             "coordinator.records.slurm.local_tasks:read": lambda pid: find(pid).facts(),
             "coordinator.records.slurm.local_tasks:leave_mark": nothing,
-            "coordinator.slurm.node.service:serve_tasks": nothing,
+            "coordinator.slurm.node.service:serve_tasks": _report_steps,
             "coordinator.slurm.node.tasks:_local_daemons": _local_daemons,
             "coordinator.slurm.node.tasks:_describe": _describe,
             "coordinator.slurm.node.tasks:_root_of": lambda task: find(task["pid"]).root.pid,
+            "coordinator.slurm.node.containers:has_writable_image": returning(False),
             "snapshot.files.temporary.locations:environment_of": returning({}),
+            "snapshot.kernel.procfs:ns_pid": lambda pid: pid,
         }
     )
     tasks.REAPER = "hollow"
