@@ -34,7 +34,7 @@ from cw_snapshot.snapshot.files.descriptors import locks as held_locks
 from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY
 from cw_snapshot.snapshot.files.libraries.container_inputs import ContainerInputCopies
 from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies
-from cw_snapshot.snapshot.files.records import FileRecord, with_tmpdirs
+from cw_snapshot.snapshot.files.records import FileRecord, is_within, with_tmpdirs
 from cw_snapshot.snapshot.files.restore import missing_paths, own_files, projected_volumes
 from cw_snapshot.snapshot.files.restore.backups import FileRewind
 from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, refuse_if_needed
@@ -177,7 +177,8 @@ class RestoredFiles:
         )
 
     def _is_harmless(self, path: str) -> bool:
-        return is_listed(path, self._setting.logs) or self._harmless.has_file(path)
+        is_ours = any(is_within(path, folder) for folder in self._setting.ours)
+        return is_ours or is_listed(path, self._setting.logs) or self._harmless.has_file(path)
 
     def _decide(
         self, records: Sequence[FileRecord], policy: FilePolicy, own_log: str, *, job_runs: bool = False

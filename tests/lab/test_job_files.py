@@ -88,7 +88,8 @@ def test_temporary_files_migrate_and_the_rest_is_a_warning_before_the_pause(clus
     on_node(cluster.lab, "n1", tmpdir).mkdir()
     start(cluster, lasting, "n1", "env", f"TMPDIR={tmpdir}", sys.executable, "-c", SPILLS)
     wait_for(cluster, "step")
-    moved = cluster.engine.ok(*MIGRATE)
+    assert cluster.engine.run(*MIGRATE).code == 3
+    moved = cluster.engine.ok(*MIGRATE, "--force")
     assert f"1 file(s) with {1 << 30} bytes" in moved.err.partition("before the pause")[2].splitlines()[0]
     wait_for(cluster, "step", count(cluster, "step") + 3)
     cluster.migrate("n2", "n1")  # where its older files still are

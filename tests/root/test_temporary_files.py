@@ -131,10 +131,12 @@ def test_another_jobs_files_are_not_overwritten(engine, lasting, tmpdir):
 
 def test_a_plan_and_a_take_name_what_is_past_the_budget(engine, lasting, tmpdir):
     start(engine, tmpdir, FILLS + "with open(cache + '/huge', 'w') as file: file.truncate(2 << 30)", CHECKS)
-    for report in (engine.plan("job"), engine.take("job", "--stop")):
+    for report in (engine.plan("job"), engine.take("job")):
         assert left_behind(report, lasting) == [f"{tmpdir}/spill: 1 file(s) with {2 << 30} bytes"]
+    engine.stop("job")
     shutil.rmtree(tmpdir)
-    engine.restore("latest:job")
+    assert engine.run("restore", "latest:job", "--json").json["code"] == "snapshot-incomplete"
+    engine.restore("latest:job", "--files", "rewind")
     assert result(engine, lasting) == WHOLE
 
 

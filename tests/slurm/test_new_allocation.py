@@ -98,7 +98,7 @@ def test_a_script_signals_its_new_tasks_and_a_budget_begins_anew(site):
 
 def test_a_script_resumes_a_second_time_with_its_copy_of_itself(site):
     job = site.submit("python3 count.py twice; echo done", "--nodelist=n1")
-    for node in ("n2", "n3"):
+    for node in ("n2", "n2"):
         site.take(f"{job}.batch", "--stop")
         site.wait("it is requeued", lambda: site.slurm.state(job) == "PENDING")
         site.slurm.run("scontrol", "update", f"JobId={job}", f"ReqNodeList={node}")

@@ -224,7 +224,10 @@ class Engine:
         It leads a session of its own: ours may be led by a process outside of our pid namespace, which a take
         refuses.
         """
-        process = subprocess.Popen([*map(str, command)], **{"start_new_session": True, **popen})
+        environment = {**os.environ, "CW_HARMLESS_FILES": f"{self.folder.resolve()}/*"}
+        process = subprocess.Popen(
+            [*map(str, command)], **{"start_new_session": True, "env": environment, **popen}
+        )
         self._others.append(process)
         return process
 

@@ -17,13 +17,11 @@ from cw_snapshot.snapshot.files.changes.take import FootprintScope
 
 def footprint_scope(settings: Settings, tree: int, variables: Mapping[str, str]) -> FootprintScope:
     """:param variables: those of the tree's root process."""
-    ours = (str(folder) for folder in (settings.state_dir, settings.repository, settings.cache_dir) if folder)
-    skipped = [realpath(folder) for folder in ours if folder.startswith("/")]
-    return FootprintScope(skipped, only_local=tree > 0, nodes=_nodes_of(variables))
+    return FootprintScope(_our_folders(settings), only_local=tree > 0, nodes=_nodes_of(variables))
 
 
 def restart_setting(
-    lost: TimeSinceSnapshot, logs: Sequence[str], variables: Mapping[str, str]
+    settings: Settings, lost: TimeSinceSnapshot, logs: Sequence[str], variables: Mapping[str, str]
 ) -> RestartSetting:
     """:param variables: those of the process that waits for the restore."""
     gap = JobGap(
@@ -33,7 +31,12 @@ def restart_setting(
         has_lost_work=lost["seconds"] > 0,
         queued_at=lost["queued_at"],
     )
-    return RestartSetting(gap, _nodes_of(variables), logs)
+    return RestartSetting(gap, _nodes_of(variables), logs, _our_folders(settings))
+
+
+def _our_folders(settings: Settings) -> list[str]:
+    ours = (str(folder) for folder in (settings.state_dir, settings.repository, settings.cache_dir) if folder)
+    return [realpath(folder) for folder in ours if folder.startswith("/")]
 
 
 def _nodes_of(variables: Mapping[str, str]) -> list[str]:

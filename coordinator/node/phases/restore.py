@@ -216,7 +216,7 @@ class RestoreParticipant(Participant):
             caller=caller.pid if caller else 0,
             inherited=inherited,
             addresses=AddressMap(addresses.own, addresses.peers, addresses.endpoints) if addresses else None,
-            setting=restart_setting(self._record["lost"], self._record["logs"], variables),
+            setting=restart_setting(self._settings, self._record["lost"], self._record["logs"], variables),
         )
 
     def _planned_paths(self) -> tuple[Path, Path]:

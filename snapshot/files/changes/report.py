@@ -31,6 +31,8 @@ class RestartSetting:
     """The job's new nodes, as for `listing.without_nodes`."""
     logs: Sequence[str] = ()
     """The files to which a scheduler writes the job's output, as for `harmless.is_listed`."""
+    ours: Sequence[str] = ()
+    """Our own folders, such as the repository. One may lie in a temporary folder of the job."""
 
 
 def tree_changes(
