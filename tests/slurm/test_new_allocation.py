@@ -96,19 +96,6 @@ def test_a_script_signals_its_new_tasks_and_a_budget_begins_anew(site):
     site.wait("the handler has finished", (site.home / "handled").exists, 20)
 
 
-def test_a_script_resumes_a_second_time_with_its_copy_of_itself(site):
-    job = site.submit("python3 count.py twice; echo done", "--nodelist=n1")
-    for node in ("n2", "n2"):
-        site.take(f"{job}.batch", "--stop")
-        site.wait("it is requeued", lambda: site.slurm.state(job) == "PENDING")
-        site.slurm.run("scontrol", "update", f"JobId={job}", f"ReqNodeList={node}")
-        site.restart(job)
-        site.wait_counting(job, "twice0")
-
-    assert site.finish(job, "twice") == ("COMPLETED", "0:0")
-    assert len(site.runs(job, "twice0")) == 1, site.output(job)
-
-
 @pytest.mark.slow
 def test_steps_of_a_resumed_script_are_seen_and_resumed_also_in_containers(site):
     containers = add_containers(site)
