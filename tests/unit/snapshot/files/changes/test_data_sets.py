@@ -21,9 +21,9 @@ def work(tmp_path, monkeypatch):
     monkeypatch.setattr(walk, "MOST_NAMES", 200)
     monkeypatch.setattr(walk, "MOST_UNTOUCHED_NAMES", 100)
     monkeypatch.setattr(comparison, "MOST_NAMES", 100)
-    (tmp_path / "work/state").mkdir(parents=True)
-    (tmp_path / "work/state/table.json").write_text("1")
-    return tmp_path / "work"
+    (tmp_path / "jobs/state").mkdir(parents=True)
+    (tmp_path / "jobs/state/table.json").write_text("1")
+    return tmp_path / "jobs"
 
 
 def fill(work, folders, files):
@@ -35,7 +35,7 @@ def fill(work, folders, files):
 
 def take(work, began):
     """Return a function that lists the changes since now."""
-    job = JobPaths(["/work"], [["train"]], {}, {}, [])
+    job = JobPaths(["/jobs"], [["train"]], {}, {}, [])
     footprint = TakenFootprint(FootprintScope(), OwnerAccess(work.parent, 0), began, lambda path: False)
     recorded = footprint.record(job, [], None, may_write_later=True)
     gap = JobGap(time.time())
@@ -54,9 +54,9 @@ def test_only_what_the_job_changes_beside_a_data_set_counts(work, folders, files
     (work / "train.log").touch()
     assert changes() == {}
     (work / "state/table.json").write_text("2")
-    assert list(changes()) == ["/work/state/table.json"]
+    assert list(changes()) == ["/jobs/state/table.json"]
     (work / ("data/9/3.jpg" if folders else "3.jpg")).unlink()
-    assert set(changes()) - {"/work/state/table.json"} == {"/work/data/9" if folders else "/work/*.jpg"}
+    assert set(changes()) - {"/jobs/state/table.json"} == {"/jobs/data/9" if folders else "/jobs/*.jpg"}
 
 
 def test_a_search_that_cannot_finish_counts_as_a_change(work):
