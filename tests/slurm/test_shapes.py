@@ -13,8 +13,9 @@ import pytest
 from tests.support.lab.site import PROJECT
 from tests.support.lab.slurm_containers import add_containers
 from tests.support.lab.slurm_site import slurm_site
+from tests.support.public_jobs import scripts
 from tests.support.slurm_releases import SlurmRelease, loader_in
-from tests.support.slurm_shapes.shapes import CHANGING, PUBLIC, SHAPES, scripts
+from tests.support.slurm_shapes.shapes import CHANGING, PUBLIC, SHAPES
 from tests.support.slurm_shapes.trial import preempt
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(1800)]

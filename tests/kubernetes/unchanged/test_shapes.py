@@ -13,8 +13,9 @@ import pytest
 
 from tests.support.kubernetes.cluster import CHECKOUT
 from tests.support.kubernetes.protected import LabelledTenant
-from tests.support.kubernetes.shapes.catalog import NOT_RUN, SHAPES, manifests_of
+from tests.support.kubernetes.shapes.catalog import SHAPES
 from tests.support.kubernetes.shapes.trial import evict_all, rendezvous_etcd
+from tests.support.public_jobs import NOT_RUN, manifests_of
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
 PAGE = CHECKOUT / "docs/reference/kubernetes-shapes.md"

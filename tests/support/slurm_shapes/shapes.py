@@ -5,9 +5,7 @@
 
 from __future__ import annotations
 
-import csv
 from dataclasses import dataclass
-from pathlib import Path
 
 
 @dataclass(frozen=True)
@@ -19,7 +17,9 @@ class Shape:
     script: str
     """It may use the variables that tests/slurm/test_shapes.py sets."""
     reason: str = ""
-    """Why it is not protected."""
+    """Why it is not protected, also if the administrator has chosen "resume or fail"."""
+    reason_at_defaults: str = ""
+    """Why it is not protected without that choice, for a shape that resumes with it."""
 
 
 _FIRST_NODE = 'export MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)\n'
@@ -215,9 +215,3 @@ CHANGING = [
 ]
 """No script of the samples has these. They start from the top, and their status must say so beforehand."""
 SHAPES = PUBLIC + CHANGING
-
-
-def scripts(sample: str) -> list[dict[str, str]]:
-    """Return the rows of the `first` or the `second` sample."""
-    with Path(__file__).with_name("scripts.tsv").open() as file:
-        return [row for row in csv.DictReader(file, delimiter="\t") if row["sample"] == sample]

@@ -5,9 +5,7 @@
 
 from __future__ import annotations
 
-import csv
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 
@@ -31,7 +29,9 @@ class ManifestShape:
     sidecar: str = ""
     """`native` for an init container that keeps running and has no volumes; `plain` for a container."""
     reason: str = ""
-    """Why it is not protected."""
+    """Why it is not protected, also with `ignoreDisruptions`."""
+    reason_at_defaults: str = ""
+    """Why it is not protected without that value, for a shape that resumes with it."""
 
 
 _NO_RETRIES = {"backoffLimit": 0}
@@ -69,6 +69,7 @@ SHAPES = [
         script=f"{_WRITE} /cache/model; exec $TRAIN --data /cache/model",
         owner=_NO_RETRIES | {"completionMode": "NonIndexed"},
         volumes=_CACHE,
+        reason_at_defaults="no-retries",
     ),
     ManifestShape(
         "privileged-job",
@@ -78,6 +79,7 @@ SHAPES = [
         owner=_NO_RETRIES,
         container=_PRIVILEGED,
         sidecar="native",
+        reason_at_defaults="no-retries",
     ),
     ManifestShape(
         "host-network",
@@ -91,6 +93,7 @@ SHAPES = [
         volumes=_CACHE,
         init="import glob, shutil; shutil.copy(glob.glob('/usr/lib/*/libbz2*')[0], '/cache/plugin.so')",
         sidecar="native",
+        reason_at_defaults="no-retries",
     ),
     ManifestShape("trainjob", "TrainJob", "trainjob"),
     ManifestShape("pytorchjob", "PyTorchJob with `OnFailure`", "pytorchjob", pods=2),
@@ -117,6 +120,7 @@ SHAPES = [
         "job",
         script=_THROUGH_ETCD,
         owner=_NO_RETRIES,
+        reason_at_defaults="no-retries",
     ),
     ManifestShape(
         "never-restarted",
@@ -149,14 +153,3 @@ SHAPES = [
         reason="shared-empty-dir",
     ),
 ]
-NOT_RUN = {
-    "efa": "EFA",
-    "other-owner": "another owner or none, such as RayJob, MPIJob, TFJob or Argo",
-    "ray": "Ray in several Jobs",
-}
-"""The descriptions of the shapes that count as unprotected without a trial."""
-
-
-def manifests_of(sample: str) -> list[dict[str, str]]:
-    with Path(__file__).with_name("manifests.tsv").open() as table:
-        return [row for row in csv.DictReader(table, delimiter="\t") if row["sample"] == sample]
