@@ -70,3 +70,19 @@ def test_agents_and_drivers_are_replaced_all_at_once() -> None:
     """`--reuse-values` brings the empty `updateStrategy` of the installed chart."""
     daemons = [entry["spec"] for entry in chart.objects(updateStrategy={}) if entry["kind"] == "DaemonSet"]
     assert [spec["updateStrategy"]["rollingUpdate"] for spec in daemons] == [{"maxUnavailable": "100%"}] * 2
+
+
+def test_the_cluster_autoscaler_evicts_neither_agent_nor_driver() -> None:
+    daemons = [entry for entry in chart.objects(podAnnotations={"a": "b"}) if entry["kind"] == "DaemonSet"]
+    annotations = [daemon["spec"]["template"]["metadata"]["annotations"] for daemon in daemons]
+    key = "cluster-autoscaler.kubernetes.io/enable-ds-eviction"
+    assert [of_pod[key] for of_pod in annotations] == ["false", "false"]
+
+
+def test_aks_leaves_the_webhooks_alone_and_openshift_admits_the_volume() -> None:
+    metadata = {entry["kind"]: entry["metadata"] for entry in chart.objects(admission="webhook")}
+    assert metadata["MutatingWebhookConfiguration"]["annotations"]["admissions.enforcer/disabled"] == "true"
+    driver = metadata["CSIDriver"]
+    assert driver["labels"]["security.openshift.io/csi-ephemeral-volume-profile"] == "restricted"
+    kept = metadata["ResourceQuota"]
+    assert kept["labels"].items() < driver["labels"].items() and kept["annotations"] == driver["annotations"]

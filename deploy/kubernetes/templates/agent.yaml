@@ -1,5 +1,7 @@
 {{- $labels := dict "app.kubernetes.io/name" "cw-snapshot" }}
 {{- $annotations := dict "kubectl.kubernetes.io/default-container" "agent" "checksum/settings" (include "settings" . | sha256sum) }}
+{{- /* By default the cluster autoscaler evicts a node's DaemonSet pods together with the jobs that they must save. */}}
+{{- $_ := set $annotations "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false" }}
 {{- /* A cloud gives a pod its account's role only when the pod is created. */}}
 {{- with include "account-annotations" . }}
   {{- $_ := set $annotations "checksum/account" (sha256sum .) }}

@@ -4,7 +4,13 @@
 # every node, and needs no agent, repository or secret.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
-metadata: {name: cw-snapshot, {{ include "kept" . }}}
+metadata:
+  name: cw-snapshot
+  labels:
+    cw-snapshot/kept: "true"
+    # Without it, OpenShift admits a wrapped pod only in a privileged namespace.
+    security.openshift.io/csi-ephemeral-volume-profile: restricted
+  annotations: {helm.sh/resource-policy: keep}
 spec: {attachRequired: false, fsGroupPolicy: None, podInfoOnMount: true, volumeLifecycleModes: [Ephemeral]}
 ---
 apiVersion: apps/v1
@@ -18,6 +24,8 @@ spec:
   template:
     metadata:
       labels: {app.kubernetes.io/name: cw-snapshot-driver}
+      # An evicted pod asks its driver whether to save, so the cluster autoscaler must not evict both.
+      annotations: {cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"}
     spec:
       serviceAccountName: driver
       # To see which container asks.

@@ -8,7 +8,10 @@
 # Wraps the pods of labelled namespaces, where Kubernetes has no MutatingAdmissionPolicy. It can't block a pod.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
-metadata: {name: cw-snapshot-protect}
+metadata:
+  name: cw-snapshot-protect
+  # Otherwise AKS edits each namespaceSelector, and the next upgrade with Helm 4 fails with a conflict.
+  annotations: {admissions.enforcer/disabled: "true"}
 webhooks:
   - name: webhook.cw-snapshot.svc
     failurePolicy: Ignore
