@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess
-from cw_snapshot.coordinator.schedulers import slurm_output
+from cw_snapshot.coordinator.schedulers import slurm_load, slurm_output
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
 from cw_snapshot.errors import CwError, ExitCode
@@ -105,7 +105,9 @@ def run(
 def ask(what: str, parse: Callable[[str], _T], *words: str) -> _T:
     """Run squeue or sinfo, and parse what it prints."""
     try:
-        return parse(run(what, *words, "--noheader", "--all").stdout)
+        with slurm_load.counting(words):
+            output = run(what, *words, "--noheader", "--all").stdout
+        return parse(output)
     except ValueError as error:
         raise refusal(what, f"{words[0]}: {error}") from error
 

@@ -241,21 +241,18 @@ def holds_nodes(name: str) -> bool:
 
 
 def unended_jobs() -> list[SqueueJob]:
-    """Return all jobs that run or wait. That costs the controller much more than `states_of_jobs`."""
+    """Return all jobs that run or wait."""
     # Without `--array`, squeue folds a requeued task into the row of its array's waiting tasks.
     jobs = map(parse_job, rows(_FIELDS, "--array", "--states=all"))
     return [job for job in jobs if job.state not in _ENDED]
 
 
 def states_of_jobs() -> dict[int, str]:
-    """Return the state of each job that Slurm remembers. That costs it more than `active_jobs`."""
-    return {_number(job): state for job, state in rows(("JobID", "State"), "--array", "--states=all")}
-
-
-def preempted_jobs() -> set[int]:
-    """Return the jobs that have had the notice of a preemption, also those that have ended since."""
-    listed = rows(("JobID", "PreemptTime"), "--array", "--states=all")
-    return {_number(job) for job, preempted_at in listed if _number(preempted_at)}
+    """Return the state of each job that Slurm remembers. One that has had the notice of a preemption counts
+    as `PREEMPTED`, although it may have ended by itself since. `--only-job-state` would not tell that.
+    """
+    listed = rows(("JobID", "State", "PreemptTime"), "--array", "--states=all")
+    return {_number(job): "PREEMPTED" if _number(noticed) else state for job, state, noticed in listed}
 
 
 def places_of(uid: int) -> list[JobPlace]:

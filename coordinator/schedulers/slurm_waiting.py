@@ -41,7 +41,7 @@ class QueueEntry:
 
 
 def queue_entries(*options: str) -> dict[int, QueueEntry]:
-    """Return each job that Slurm remembers. That costs it more than `active_jobs`.
+    """Return each job that Slurm remembers.
 
     :raises SlurmRefusedError: as do all functions that ask Slurm.
     """

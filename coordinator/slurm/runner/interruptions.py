@@ -44,14 +44,12 @@ class InterruptionCounter:
 
     def _ask_slurm(self) -> None:
         states = slurm_queue.states_of_jobs()
-        # A job that ends at its notice, between two looks at the queue, may count as failed or completed.
-        preempted = slurm_queue.preempted_jobs()
         for number in list(self._gone):
             state = states.get(number)
             if state == "COMPLETING":  # its end is not decided yet
                 continue
             gpu_seconds = self._gone.pop(number)
-            if number in preempted or state in _INTERRUPTED_ENDS or not slurm_queue.has_ended(state):
+            if state in _INTERRUPTED_ENDS or not slurm_queue.has_ended(state):
                 self.interrupted.append(gpu_seconds)
 
     def forget(self) -> None:

@@ -51,6 +51,7 @@ from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.records.store_check import RENEW_SECONDS, StoreChecker
 from cw_snapshot.coordinator.records.unprotected import read_node_faults
 from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_load import ListingPace
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.schedulers.slurm_waiting import QueueEntry
 from cw_snapshot.coordinator.slurm.rules.attempts import (
@@ -78,7 +79,7 @@ from cw_snapshot.coordinator.slurm.runner.unasked_starts import note_unprotected
 from cw_snapshot.storage.catalog.repository import Repository
 
 _LOOK_SECONDS = 5.0
-"""A preemption is seen this late at most."""
+"""A preemption is seen this late at most, unless the queue is slow to list (`ListingPace`)."""
 _RECOVER_SECONDS = 2.0
 """Such a round asks nobody while all is well."""
 _IDLE_LOOK_SECONDS = 60.0
@@ -131,6 +132,7 @@ class SlurmWatcher:
 
         # The result of the last look.
         self._looked_at = -math.inf
+        self._pace = ListingPace()
         self.queue: dict[str, SqueueJob] = {}
         self._records: dict[int, SlurmJobRecord] = {}
         self._selected: list[SelectedJob] = []
@@ -338,13 +340,14 @@ class SlurmWatcher:
     async def _look(self, on_change: Callable[[], None]) -> None:
         """Poll the queue, and start the saves that are due."""
         fleet = self._fleet
-        if fleet is None:
+        if fleet is None or self._pace.is_resting:
             return
         if not fleet.rules and runtime.monotonic() - self._looked_at < _IDLE_LOOK_SECONDS:
             return
 
         before = self._running_ids(), self.saving_jobs()
-        selected_jobs = await asyncio.to_thread(self._follow_queue, fleet)
+        with self._pace.look():
+            selected_jobs = await asyncio.to_thread(self._follow_queue, fleet)
         if before != (self._running_ids(), self.saving_jobs()):
             on_change()
         preempted_jobs = [selected_job.job for selected_job in selected_jobs if selected_job.job.preempted]

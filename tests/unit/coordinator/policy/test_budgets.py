@@ -140,8 +140,7 @@ def test_the_leader_corrects_the_guess_when_a_pod_has_its_first_snapshot(tmp_pat
 
 
 def test_a_preempted_job_counts_as_interrupted_though_it_has_failed_between_two_looks(monkeypatch):
-    monkeypatch.setattr(slurm_queue, "states_of_jobs", lambda: {1: "FAILED", 2: "FAILED"})
-    monkeypatch.setattr(slurm_queue, "preempted_jobs", lambda: {1})
+    monkeypatch.setattr(slurm_queue, "rows", lambda *_: [["1", "FAILED", "1000"], ["2", "FAILED", "N/A"]])
     counter = InterruptionCounter()
     counter.note(SimpleNamespace(number=n, attempt=0, gpus=1, started=0, preempted=0) for n in (1, 2))
     counter.note([])
