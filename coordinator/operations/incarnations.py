@@ -81,6 +81,7 @@ def new_record(
         first_started=first_start_of(job_fields),
         first_nodes=snapshot_record.start_nodes if snapshot_record else [],
         former_addresses=placed.placement.former,
+        first_addresses=placed.placement.first_addresses,
         redirects=placed.placement.redirects,
         ends=allocation_end(os.environ),
         owner=job_fields.get("owner", ""),

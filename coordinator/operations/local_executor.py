@@ -317,8 +317,10 @@ class LocalExecutor(Executor):
         if request.into and request.into[0].interfaces:
             (tree_entry,) = commit.nodes
             taken_tree = old_tree(tree_entry.node, {}, whole_outlines(repository, commit)[0])
-            former_addresses = (summary_of(commit).get("job") or {}).get("former_addresses", {})
+            record = summary_of(commit).get("job") or {}
+            former_addresses = record.get("former_addresses", {})
             placement = place_into([taken_tree], self.nodes, {}, former_addresses, request.into)
+            placement = placement.with_first_addresses(record.get("first_addresses", {}))
         yield RestorePlacement(self.nodes, incarnation, placement)
 
     def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:

@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.addresses import AddressMap, pair_addresses
+from cw_snapshot.snapshot.network.translation import first_addresses
 from cw_snapshot.snapshot.tree_metadata import SocketEndsJson
 
 FIRST_EPHEMERAL_PORT = 32768
@@ -106,6 +107,8 @@ class Placement:
     address to which new connections go. remembered_addresses.py adds the listening ports of each tree that
     was started on a node where another tree now runs.
     """
+    first_addresses: dict[str, str] = field(default_factory=dict)
+    """Maps each new address to the one that its tree had at the job's start, if they differ."""
     notes: list[str] = field(default_factory=list)
     """Tells the user of addresses that the job may remember, and that now reach another tree."""
     needs_all_sockets: bool = False
@@ -117,6 +120,11 @@ class Placement:
         `PROTOCOL ADDRESS PORT` for a migrated port, to the new address.
         """
         return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
+
+    def with_first_addresses(self, at_take: Mapping[str, str]) -> Placement:
+        """Return a copy of this placement that has its `first_addresses`, given those at the take."""
+        after = first_addresses.after_moves(at_take, (tree.own for tree in self.trees))
+        return replace(self, first_addresses=first_addresses.differing(after))
 
     def after_migrations(self, job: ClusterJob, old: Sequence[OldTree] = ()) -> Placement:
         """Return a copy of this placement that also redirects the ports that earlier migrations moved to

@@ -219,7 +219,11 @@ def _node_requests(
         addresses = None
         if placement:
             addresses = AddressTables(
-                placement.trees[tree].own, placement.peers, placement.endpoints, redirects
+                placement.trees[tree].own,
+                placement.peers,
+                placement.endpoints,
+                redirects,
+                placement.first_addresses,
             )
         node_request = NodeRestoreRequest(
             job=commit.job,

@@ -105,6 +105,8 @@ class AddressTables:
     """By old ADDRESS:PORT, where several trees shared an address."""
     former: Mapping[str, str]
     """For all earlier addresses that no node of the job has now. It redirects later connections."""
+    first: Mapping[str, str] = field(default_factory=dict)
+    """In a restore, the other way round: from a new address to its tree's at the job's start."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,6 +70,8 @@ class ProcessStat:
     """Signals 1 to 31 that its main thread blocks; signal N is bit N - 1."""
     killed: bool = False
     """Its main thread has got SIGKILL or is exiting. Its `state` may not show that yet."""
+    stack_start: int = 0
+    """The address at which `execve` has put its stack; 0 for a zombie, and if we may not trace it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +128,7 @@ def _parse_stat(text: str) -> ProcessStat:
         terminal=int(fields[4]),
         blocked=int(fields[29]),
         killed=bool(flags & _DYING_FLAGS or pending_signals & _PENDING_SIGKILL),
+        stack_start=int(fields[25]),
     )
 
 

@@ -45,6 +45,7 @@ from cw_snapshot.snapshot.network.translation.remembered import (
     UnavailableError,
     entries_for,
     limits_note,
+    peer_entries,
     usable_targets,
 )
 from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
@@ -208,13 +209,14 @@ class TreeRoutes:
         _log.warning("warning: job %s: %s", self.job, note)
 
     def _update_bpf_table(self, targets: Mapping[str, str], routes: RouteChanges) -> bool:
-        """Make the tree's `bind` and `connect` calls for earlier addresses use the present ones. Return
-        whether this node can do that.
+        """Make the tree's `bind` and `connect` calls for earlier addresses use the present ones, and show it
+        its peers at their first addresses. Return whether this node can do that.
         """
         entries = entries_for(targets, routes["moves"], set(routes["here"]), nat_has_ports=True)
+        entries |= peer_entries(routes.get("first", {}))
         try:
             self._bpf_addresses = self._bpf_addresses or TreeAddresses(self._top)
-            self._bpf_addresses.update(entries, keep_bound=True)
+            self._bpf_addresses.update(entries, in_migration=True)
         except UnavailableError as error:
             self._note(limits_note(error))
             return False

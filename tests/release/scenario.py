@@ -20,7 +20,7 @@ from tests.support.engine import eventually
 NODES = ("--nodes", "n1,n2")
 _TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}
 _VARYING = ("findings", "notes", "without_shadow", "addresses", "former_addresses", "progress", "evidence")
-_VARYING += ("redacted", "missing")
+_VARYING += ("redacted", "missing", "first_addresses")
 """What these hold depends on the machine or the moment."""
 _CONSTANT = ("schema", "code", "kind", "outcome", "standing", "state", "incarnation", "exit_code")
 """Programs branch on the values of these."""

@@ -195,7 +195,8 @@ class RebuiltMark(TypedDict):
 
 def rebuilt_mark(job: ClusterJob) -> RebuiltMark:
     """Return the document that marks this very record as rebuilt. It no longer matches a changed record."""
-    marked = {name: value for name, value in document_of(job).items() if name not in UNMOVED_FIELDS}
+    unmarked = (*UNMOVED_FIELDS, "first_addresses")  # the marks that 0.3.0 has stored lack that
+    marked = {name: value for name, value in document_of(job).items() if name not in unmarked}
     digest = hashlib.sha256(json.dumps(marked, sort_keys=True).encode()).hexdigest()
     return {"schema": "cw-snapshot/rebuilt-job/1", "sha256": digest}
 

@@ -54,5 +54,6 @@ def _single_container_job(record: JobRecord, node: str) -> ClusterJob:
         labels=record.labels,
         restored_from=record.restored_from,
         former_addresses=record.former_addresses,
+        first_addresses=record.first_addresses,
         owner=record.owner,
     )

@@ -72,7 +72,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.tcp import resets
-from cw_snapshot.snapshot.network.translation import old_addresses
+from cw_snapshot.snapshot.network.translation import first_addresses, old_addresses
 from cw_snapshot.snapshot.process.attributes.inherited import DEFAULT_SETTINGS
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.restore.user_restore import restore_class_for
@@ -372,10 +372,12 @@ class RestoreParticipant(Participant):
         if into:
             # Of the waiting processes, only a standby has a `tether`: a descriptor that leads to cw-init.
             is_standby = into.tether >= 0
+            moves = [self._request.addresses.own] if self._request.addresses else []
             record = replace(
                 record,
                 standby=process_key(into.pid, into.starttime) if is_standby else "",
                 former_addresses=self._record["former_addresses"],
+                first_addresses=first_addresses.after_moves(self._record.get("first_addresses", {}), moves),
                 ends=self._record["ends"],
             )
         elif self._request.addresses is None:  # in a cluster, the coordinator's record names the allocation

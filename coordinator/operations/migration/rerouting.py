@@ -28,7 +28,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.network.tcp import in_transit
 from cw_snapshot.snapshot.network.tcp.in_transit import InTransitEnd
-from cw_snapshot.snapshot.network.translation import former_changes
+from cw_snapshot.snapshot.network.translation import first_addresses, former_changes
 from cw_snapshot.snapshot.network.translation.route_records import Flow, RouteChanges
 
 
@@ -61,6 +61,9 @@ class Rerouting:
         self._change = AddressChange(job, moves, interfaces)
         self.redirects = PortRedirects(self._change)
         self._former_changes = former_changes.between(job.former_addresses, self._change.former)
+        self._first_changes = first_addresses.after_moves(job.first_addresses, [self._change.new_addresses])
+        # The addresses that the trees leave stay in the table, since their peers' open sockets show them.
+        self._first_addresses = first_addresses.differing(job.first_addresses | self._first_changes)
         self._cached_inputs: _RoutingInputs | None = None
 
     def address_tables(self, tree: int) -> AddressTables:
@@ -179,6 +182,7 @@ class Rerouting:
             "redirects": inputs.after.redirects,
             "retired": retired,
             "former": self._change.former if self._job.restored_from or former else None,
+            "first": self._first_addresses if is_migrating else self._first_changes,
         }
         if has_former:
             return {**routes, "former": None, "former_changes": self._former_changes}
@@ -209,6 +213,7 @@ class Rerouting:
                 self._job,
                 nodes=[self._change.moves.get(node, node) for node in self._job.nodes],
                 former_addresses=self._change.former,
+                first_addresses=self._first_addresses,
                 redirects=redirects,
                 aliases=aliases,
             )

@@ -56,7 +56,7 @@ def place_on_nodes(
         _check_gpu_targets(executor, cluster, commit, outlines, nodes)
 
     outside = resets.external_connections([tree.sockets for tree in old_trees])
-    placement = placement.after_migrations(job, old_trees)
+    placement = placement.after_migrations(job, old_trees).with_first_addresses(job.first_addresses)
     uses_addresses_of_nodes = all(target.interfaces is None for target in request.into)
     if uses_addresses_of_nodes:
         placement = keep_remembered(placement, old_trees, job, agents.interfaces)

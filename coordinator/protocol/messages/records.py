@@ -29,6 +29,7 @@ class JobFields(OwnerFields, total=False):
     first_started: str
     ends: float | None
     former_addresses: dict[str, str]
+    first_addresses: dict[str, str]
     start_findings: list[FindingJson]
     mentioned_paths: list[str]
 

@@ -23,6 +23,7 @@ def encode_job_addresses(request: NodeRestoreRequest) -> bytes:
         addresses.peers,
         addresses.endpoints,
         addresses.former,
+        addresses.first,
         request.record.get("former_addresses", {}),
     )
     columns = [[list(table), list(table.values())] for table in tables]
@@ -30,8 +31,8 @@ def encode_job_addresses(request: NodeRestoreRequest) -> bytes:
 
 
 def decode_job_addresses(encoded: bytes) -> list[dict[str, str]]:
-    """Return the tables `peers`, `endpoints` and `former` of `AddressTables`, and then the `former_addresses`
-    of the job's record.
+    """Return the tables `peers`, `endpoints`, `former` and `first` of `AddressTables`, and then the
+    `former_addresses` of the job's record.
     """
     columns = json.loads(zstandard.decompress(encoded))
     return [dict(zip(keys, values, strict=True)) for keys, values in columns]

@@ -168,7 +168,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
 
 
 def _restore_from_wire(begin: wire.Begin, restore: wire.BeginRestore) -> NodeRestoreRequest:
-    peers, endpoints, former, recorded = decode_job_addresses(restore.job_addresses)
+    peers, endpoints, former, first, recorded = decode_job_addresses(restore.job_addresses)
     return _decode(
         restore,
         NodeRestoreRequest,
@@ -178,7 +178,7 @@ def _restore_from_wire(begin: wire.Begin, restore: wire.BeginRestore) -> NodeRes
         record={**json.loads(restore.record), "former_addresses": recorded},
         files=FilePolicy(restore.files),
         redirect_to=Path(restore.redirect_to) if restore.redirect_to else None,
-        addresses=AddressTables(dict(restore.own_addresses), peers, endpoints, former),
+        addresses=AddressTables(dict(restore.own_addresses), peers, endpoints, former, first),
         into=_decode(restore.into, Placeholder) if restore.HasField("into") else None,
     )
 

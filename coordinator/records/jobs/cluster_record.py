@@ -109,6 +109,8 @@ class ClusterJob:
     """The working folder that `run` has given the job. After a restore, only its snapshot says so."""
     mentioned_paths: list[str] = field(default_factory=list)
     """The paths in the variables that `run` has given the job. It may write there."""
+    first_addresses: dict[str, str] = field(default_factory=dict)
+    """Maps the addresses that a tree has moved to, to those that it had at the job's start."""
 
     def __post_init__(self) -> None:
         # Older releases record a stop only in these two fields.

@@ -179,6 +179,8 @@ class JobRecord:
     """Maps the IP addresses that the job had before a restore to its current ones, for a job in a container
     with its own network namespace.
     """
+    first_addresses: dict[str, str] = field(default_factory=dict)
+    """For a tree that has moved into a container: maps its addresses to those that it had at its start."""
     start_findings: list[FindingJson] = field(default_factory=list)
     """The preflight findings from the start of this incarnation; see :mod:`start_findings`."""
     mentioned_paths: list[str] = field(default_factory=list)

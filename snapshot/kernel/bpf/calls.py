@@ -37,6 +37,8 @@ class CgroupHook(IntEnum):
     SENDMSG6 = 15
     RECVMSG4 = 19
     RECVMSG6 = 20
+    GETPEERNAME4 = 29
+    GETPEERNAME6 = 30
 
 
 class _Command(IntEnum):

@@ -21,13 +21,15 @@ from cw_snapshot.snapshot.kernel.bpf.calls import CgroupHook
 NAME = "cw_addresses_1"
 """The name of the table, and of the programs for `bind` and for TCP. The number changes with its layout."""
 HOOKS = (CgroupHook.BIND4, CgroupHook.BIND6, CgroupHook.CONNECT4, CgroupHook.CONNECT6)
-UDP_NAME = "cw_datagrams_1"
-"""The name of the programs for UDP, and of their map of peers. They are a set of their own, because an older
-release may have attached the others.
+PEERS_NAME = "cw_datagrams_1"
+"""The name of the programs for UDP and for `getpeername`, and of their map of peers. They are a set of their
+own, because an older release may have attached the others.
 """
-RECEIVE_HOOKS = (CgroupHook.RECVMSG4, CgroupHook.RECVMSG6)
-UDP_HOOKS = (
-    *RECEIVE_HOOKS,
+_RECEIVE_HOOKS = (CgroupHook.RECVMSG4, CgroupHook.RECVMSG6)
+SHOWING_HOOKS = (*_RECEIVE_HOOKS, CgroupHook.GETPEERNAME4, CgroupHook.GETPEERNAME6)
+"""Where a call tells a peer's address. `accept` passes the hook of `getpeername` (net/socket.c)."""
+PEER_HOOKS = (
+    *SHOWING_HOOKS,
     CgroupHook.CONNECT4,
     CgroupHook.CONNECT6,
     CgroupHook.SENDMSG4,
@@ -35,7 +37,7 @@ UDP_HOOKS = (
 )
 KEY = struct.Struct("=II16s2s2xI")
 """The namespace's inode, the start time of its pid 1 in ticks, the address, the port in network order or 0
-for any other, and BIND, CONNECT or SEND.
+for any other, and the entry's kind, such as BIND.
 """
 VALUE = struct.Struct("=16sII")
 """The address to use. Then, for whoever removes the entry: pid 1's pid, and the namespace that pid is of."""
@@ -43,10 +45,16 @@ BIND = 1
 CONNECT = 2
 SEND = 3
 """The kind of call that names a UDP peer: `connect`, `sendto` or `sendmsg`."""
+PEER = 4
+"""Leads from a present address to the first one, for `accept` and `getpeername`."""
+SENDER = 5
+"""The same for the source of a datagram."""
+PROGRAM = 6
+"""Marks a program to which PEER and SENDER apply. Its address is :func:`packed_program`."""
 PEER_KEY = struct.Struct("=Q16s2s6x")
 """In the map of peers: a UDP socket's cookie, and the real address and port to which it has sent."""
 PEER_VALUE = struct.Struct("=16s")
-"""The remembered address that the socket had named. Answers must seem to come from there."""
+"""The address that the socket had named. Answers must seem to come from there."""
 _IPV4_PREFIX = bytes(10) + b"\xff\xff"
 
 _NESTED_NAMESPACES = 4
@@ -86,11 +94,11 @@ _PEER_PORT = -48
 _PEER_PADDING = -44
 
 _ALLOW = 1
-_IPV6_HOOKS = (CgroupHook.BIND6, CgroupHook.CONNECT6, CgroupHook.SENDMSG6, CgroupHook.RECVMSG6)
+_IPV6_HOOKS = [hook for hook in CgroupHook if hook.name.endswith("6")]
 
 
 class KernelOffsets(NamedTuple):
-    """Where this kernel keeps what leads from a task to the identity of its pid namespace."""
+    """Where this kernel keeps what leads from a task to the identity of its pid namespace and program."""
 
     task_namespaces: int
     pid_namespace: int
@@ -98,6 +106,8 @@ class KernelOffsets(NamedTuple):
     init: int
     parent: int
     start_time: int
+    task_memory: int
+    stack_start: int
 
     @classmethod
     def of(cls, types: KernelTypes) -> KernelOffsets:
@@ -108,6 +118,8 @@ class KernelOffsets(NamedTuple):
             types.offset("pid_namespace", "child_reaper"),
             types.offset("pid_namespace", "parent"),
             types.offset("task_struct", "start_boottime"),
+            types.offset("task_struct", "mm"),
+            types.offset("mm_struct", "start_stack"),
         )
 
 
@@ -116,6 +128,13 @@ def packed(address: str) -> bytes:
     if ":" in address:
         return socket.inet_pton(socket.AF_INET6, address.partition("%")[0])
     return _IPV4_PREFIX + socket.inet_pton(socket.AF_INET, address)
+
+
+def packed_program(stack_start: int) -> bytes:
+    """Return what stands for one run of a program in the table: the start of its stack. `execve` draws that
+    at random, and `fork` and a restore keep it, as they keep the addresses that the program has learnt.
+    """
+    return struct.pack("=Q8x", stack_start)
 
 
 def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
@@ -130,23 +149,25 @@ def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
     return code.end()
 
 
-def assemble_udp(hook: CgroupHook, table: int, peers: int, offsets: KernelOffsets) -> bytes:
-    """Return the program for one of `UDP_HOOKS`. `table` and `peers` are the descriptors of the maps. The
-    first map that it uses is the table, except at `RECEIVE_HOOKS`.
+def assemble_for_peers(hook: CgroupHook, table: int, peers: int, offsets: KernelOffsets) -> bytes:
+    """Return the program for one of `PEER_HOOKS`. `table` and `peers` are the descriptors of the maps. The
+    first map that it uses is the table, except at `SHOWING_HOOKS`.
     """
     code = _AddressCode(hook)
-    if hook in RECEIVE_HOOKS:
-        code.find_peer(peers, otherwise="end")
+    if hook in SHOWING_HOOKS:
+        code.find_peer(peers, otherwise="not_named")
+        code.replace_address()
+        code.jump("end")
+        code.label("not_named")
+        code.find_entry(table, offsets, SENDER if hook in _RECEIVE_HOOKS else PEER, otherwise="end")
+        code.end_unless_program_is_marked(table, offsets)
         code.replace_address()
         return code.end()
 
     code.end_unless_type(socket.SOCK_DGRAM)
     code.find_entry(table, offsets, SEND, otherwise="as_named")
     code.replace_address()
-    code.store_peer_key()
-    code.point(R3, FRAME, _ADDRESS)  # the table's key still has the remembered address
-    code.set(R4, 0)  # BPF_ANY
-    code.call_on_map(_UPDATE, peers, _COOKIE)
+    code.note_named_address(peers)
     code.jump("end")
 
     # A socket that now names a peer's real address expects its answers from there.
@@ -156,6 +177,10 @@ def assemble_udp(hook: CgroupHook, table: int, peers: int, offsets: KernelOffset
         code.load64(R0, R6, _CALL_SOCKET)
         code.load32(R0, R0, _SOCKET_STATE)
         code.jump_if_equal(R0, _CONNECTED, "end")
+    code.find_entry(table, offsets, PEER, otherwise="has_one_address")
+    code.note_named_address(peers)
+    code.jump("end")
+    code.label("has_one_address")
     code.find_peer(peers, otherwise="end")
     code.call_on_map(_DELETE, peers, _COOKIE)
     return code.end()
@@ -178,6 +203,7 @@ class _AddressCode(Assembler):
     def find_entry(self, table: int, offsets: KernelOffsets, kind: int, otherwise: str) -> None:
         """Point R0 to the table's value for this caller and address, or jump to `otherwise`."""
         namespace = R7
+        found = f"found_{kind}"
         self._store_address(_ADDRESS)
         self.store32_value(FRAME, _KIND, kind)
 
@@ -193,25 +219,45 @@ class _AddressCode(Assembler):
             self.divide(R8, _NANOSECONDS_PER_TICK)
             self.store32(FRAME, _TICKS, R8)
             # An entry for this very port comes before the one for any port.
-            if kind != BIND:
+            if kind in (CONNECT, SEND):
                 self.load32(R0, R6, _CALL_PORT)
                 self.store32(FRAME, _PORT, R0)
                 self.call_on_map(_LOOK_UP, table, _INODE)
-                self.jump_unless_equal(R0, 0, "found")
+                self.jump_unless_equal(R0, 0, found)
             self.store32_value(FRAME, _PORT, 0)
             self.call_on_map(_LOOK_UP, table, _INODE)
-            self.jump_unless_equal(R0, 0, "found")
+            self.jump_unless_equal(R0, 0, found)
             self._follow(namespace, namespace, offsets.parent)
         self.jump(otherwise)
-        self.label("found")
+        self.label(found)
+
+    def end_unless_program_is_marked(self, table: int, offsets: KernelOffsets) -> None:
+        """Go on only if the caller's program has a PROGRAM entry. Follows :meth:`find_entry`; keeps R0."""
+        self.copy(R7, R0)
+        self.call(_CURRENT_TASK)
+        self._follow(R8, R0, offsets.task_memory)
+        self._read(_ADDRESS, 8, R8, offsets.stack_start)
+        for offset in (8, 12):
+            self.store32_value(FRAME, _ADDRESS + offset, 0)
+        self.store32_value(FRAME, _KIND, PROGRAM)
+        self.call_on_map(_LOOK_UP, table, _INODE)
+        self.jump_if_equal(R0, 0, "end")
+        self.copy(R0, R7)
+
+    def note_named_address(self, peers: int) -> None:
+        """Note that this socket knows the call's peer by the address in :meth:`find_entry`'s key."""
+        self._store_peer_key()
+        self.point(R3, FRAME, _ADDRESS)
+        self.set(R4, 0)  # BPF_ANY
+        self.call_on_map(_UPDATE, peers, _COOKIE)
 
     def find_peer(self, peers: int, otherwise: str) -> None:
         """Point R0 to the address by which this socket knows the call's peer, or jump to `otherwise`."""
-        self.store_peer_key()
+        self._store_peer_key()
         self.call_on_map(_LOOK_UP, peers, _COOKIE)
         self.jump_if_equal(R0, 0, otherwise)
 
-    def store_peer_key(self) -> None:
+    def _store_peer_key(self) -> None:
         self.copy(R1, R6)
         self.call(_SOCKET_COOKIE)
         self.store64(FRAME, _COOKIE, R0)

@@ -1,5 +1,5 @@
-"""Lets one tree bind, dial and send to the addresses that its job remembers, on any port, without touching
-the node's other processes (docs/internals/routes.md).
+"""Lets one tree bind, dial and send to the addresses that its job remembers, on any port, and see its peers
+at them, without touching the node's other processes (docs/internals/routes.md).
 
 A job *remembers* the addresses of its earlier nodes in variables that we can't rewrite. So BPF programs
 (`address_program.py`) replace an old address in those calls, by looking it up in a BPF map, the *table*.
@@ -29,6 +29,7 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.bpf import calls
 from cw_snapshot.snapshot.kernel.bpf.btf import KERNEL_TYPES, BtfError, KernelTypes
 from cw_snapshot.snapshot.kernel.bpf.calls import CgroupHook
@@ -39,15 +40,19 @@ from cw_snapshot.snapshot.network.translation.address_program import (
     HOOKS,
     KEY,
     NAME,
+    PEER,
+    PEER_HOOKS,
     PEER_KEY,
     PEER_VALUE,
-    RECEIVE_HOOKS,
+    PEERS_NAME,
+    PROGRAM,
     SEND,
-    UDP_HOOKS,
-    UDP_NAME,
+    SENDER,
+    SHOWING_HOOKS,
     VALUE,
     KernelOffsets,
     packed,
+    packed_program,
 )
 from cw_snapshot.snapshot.runtimes import lookup
 
@@ -145,11 +150,30 @@ def entries_for(
     }
 
 
+def peer_entries(first_addresses: Mapping[str, str]) -> _Entries:
+    """Return the entries by which a tree sees its peers at their first addresses. Pure."""
+    return {(packed(present), _ANY_PORT, PEER): packed(first) for present, first in first_addresses.items()}
+
+
+def _sender_entries(entries: _Entries) -> _Entries:
+    """Return the SENDER entries that follow from the others. Pure.
+
+    A server answers a datagram at its source. So that is a first address only if the answer would reach the
+    same tree, which is not so after a migration alone, or while another tree has that address.
+    """
+    first_addresses = {address: first for (address, _, kind), first in entries.items() if kind == PEER}
+    return {
+        (address, _ANY_PORT, SENDER): first
+        for address, first in first_addresses.items()
+        if first_addresses.get(entries.get((first, _ANY_PORT, SEND), _NO_ADDRESS)) == first
+    }
+
+
 class TreeAddresses:
     """One tree's part of the node's table. The constructor attaches the programs if need be, removes the
     entries of ended trees, and reads this tree's. That is slow, so do it before a pause.
 
-    :param pid: a process of the tree.
+    :param pid: the tree's cw-init, or else its root.
     :raises UnavailableError: from here and from :meth:`update`.
     """
 
@@ -159,6 +183,7 @@ class TreeAddresses:
             if init is None:
                 raise UnavailableError("the job has no pid namespace of its own")
             _check_own_clock()
+            self._top = pid
             self._init = init
             # The table knows a tree by its pid namespace, and by the start time (in ticks) of its pid 1.
             self._identity = (procfs.namespace(init, "pid"), procfs.read_stat(init).starttime & _TICKS_MASK)
@@ -177,16 +202,19 @@ class TreeAddresses:
                 entries[address, int.from_bytes(port), kind] = new_address
         return entries
 
-    def update(self, entries: _Entries, *, keep_bound: bool = False) -> None:
+    def update(self, entries: _Entries, *, in_migration: bool = False) -> None:
         """Replace the tree's entries. New ones are written before old ones go.
 
-        :param keep_bound: the tree has not moved, so the addresses that it may bind stay.
+        Its :func:`peer_entries` apply to the programs that it runs now, so it must be stopped. A program that
+        starts later learns the present addresses, and must see those.
+
+        :param in_migration: the addresses that the tree may bind stay, and peer entries are only added.
         """
-        if keep_bound:
-            entries = entries | {
-                (old, port, kind): new for (old, port, kind), new in self._entries.items() if kind == BIND
-            }
+        if in_migration:
+            entries = self._entries_of(PEER) | entries | self._entries_of(BIND)
         with _as_unavailable(), _locked_root() as root, ExitStack() as stack:
+            if any(kind == PEER for _, _, kind in entries):
+                entries = entries | _sender_entries(entries) | self._program_entries()
             table = _open_table(root, stack)
             if table is None:
                 raise UnavailableError("somebody has removed cw-snapshot's BPF programs")
@@ -195,6 +223,16 @@ class TreeAddresses:
             for key in self._entries.keys() - entries.keys():
                 calls.delete(table, self._key(key))
         self._entries = entries
+
+    def _entries_of(self, wanted_kind: int) -> _Entries:
+        return {key: address for key, address in self._entries.items() if key[-1] == wanted_kind}
+
+    def _program_entries(self) -> _Entries:
+        stack_starts = set()
+        for member in trees.find(self._top).members:
+            with suppress(procfs.ProcessGoneError):
+                stack_starts.add(procfs.read_stat(member.pid).stack_start)
+        return {(packed_program(start), _ANY_PORT, PROGRAM): _NO_ADDRESS for start in stack_starts if start}
 
     def _key(self, key: tuple[bytes, int, int]) -> bytes:
         address, port, kind = key
@@ -230,7 +268,7 @@ def remove_ended() -> None:
         table = _open_table(root, stack)
         # An older release removes the table and its programs, but leaves those for UDP.
         if table is None or not _prune_table(table):
-            for program in (*_programs(root, UDP_NAME), *_programs(root, NAME)):
+            for program in (*_programs(root, PEERS_NAME), *_programs(root, NAME)):
                 calls.detach(root, program)
 
 
@@ -303,26 +341,26 @@ def _attach(root: int, stack: ExitStack) -> int:
         stack.callback(os.close, table)
     for hook in set(HOOKS) - {program.hook for program in _programs(root, NAME)}:
         calls.attach(root, hook, NAME, address_program.assemble(hook, table, _kernel_offsets()))
-    _attach_udp(root, table, stack)
+    _attach_for_peers(root, table, stack)
     return table
 
 
-def _attach_udp(root: int, table: int, stack: ExitStack) -> None:
-    """Attach all programs for UDP anew, unless all are there and use this table. An older release does not
-    know them, and may have replaced the table.
+def _attach_for_peers(root: int, table: int, stack: ExitStack) -> None:
+    """Attach all programs of `PEER_HOOKS` anew, unless all are there and use this table. An older release has
+    fewer or none, and may have replaced the table.
     """
-    programs = _programs(root, UDP_NAME)
-    tables = {program.first_map for program in programs if program.hook not in RECEIVE_HOOKS}
-    is_complete = {program.hook for program in programs} == set(UDP_HOOKS)
+    programs = _programs(root, PEERS_NAME)
+    tables = {program.first_map for program in programs if program.hook not in SHOWING_HOOKS}
+    is_complete = {program.hook for program in programs} == set(PEER_HOOKS)
     if is_complete and tables == {_programs(root, NAME)[0].first_map}:
         return
     for program in programs:
         calls.detach(root, program)
-    peers = calls.create_map(UDP_NAME, PEER_KEY.size, PEER_VALUE.size, _MOST_PEERS, evicts=True)
+    peers = calls.create_map(PEERS_NAME, PEER_KEY.size, PEER_VALUE.size, _MOST_PEERS, evicts=True)
     stack.callback(os.close, peers)
-    for hook in UDP_HOOKS:
+    for hook in PEER_HOOKS:
         calls.attach(
-            root, hook, UDP_NAME, address_program.assemble_udp(hook, table, peers, _kernel_offsets())
+            root, hook, PEERS_NAME, address_program.assemble_for_peers(hook, table, peers, _kernel_offsets())
         )
 
 
@@ -355,6 +393,7 @@ def limits_note(error: UnavailableError) -> str:
     """Say what a job lacks on a node without this translation."""
     return (
         "the job can't bind the address that it had on its earlier node, reach new ports of a migrated rank, "
+        "see its peers at their earlier addresses, "
         f"or, in the node's network, dial an address that it had before a restore: {error}. "
         "docs/internals/routes.md lists what the node needs to translate addresses"
     )

@@ -163,6 +163,8 @@ class RouteChanges(TypedDict):
     """
     former_changes: NotRequired[dict[str, str | None]]
     """In place of `former`, for a node that has the table from before the migration (`former_changes.py`)."""
+    first: NotRequired[dict[str, str]]
+    """The job's first addresses (`first_addresses.py`). A tree that stays gets only those that change."""
 
 
 def top_process(root: int) -> int:

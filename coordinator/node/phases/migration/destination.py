@@ -41,7 +41,7 @@ from cw_snapshot.snapshot.migration.requirements import check_target
 from cw_snapshot.snapshot.migration.target import MigrationTarget
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.routes import TreeRoutes
-from cw_snapshot.snapshot.network.translation import old_addresses
+from cw_snapshot.snapshot.network.translation import first_addresses, old_addresses
 from cw_snapshot.snapshot.preflight.prediction.calibration import cores
 
 if TYPE_CHECKING:
@@ -233,7 +233,13 @@ class DestinationParticipant(MigrationParticipant):
         )
         self._saved_record = record
         if self._arrival:
-            self._saved_record = self._arrival.record(record, self._former_addresses())
+            assert request.addresses is not None
+            first = first_addresses.after_moves(
+                source_record.get("first_addresses", {}), [request.addresses.own]
+            )
+            self._saved_record = self._arrival.record(
+                replace(record, first_addresses=first), self._former_addresses()
+            )
         self._store.save(self._saved_record)
         self._routes = TreeRoutes(request.job, request.tree, launched.init)
         self._routes.prepare()

@@ -24,19 +24,23 @@ def _may_use_nat(into: Placeholder | None) -> bool:
 
 
 def check_translation(addresses: AddressTables | None, into: Placeholder | None) -> list[Finding]:
-    """Return a warning if the job has old addresses that can't be redirected here."""
-    if addresses is None or not addresses.former:
+    """Return a warning if the job has old addresses that can't be translated here."""
+    if addresses is None or not (addresses.former or addresses.first):
         return []
     try:
         remembered.check_node()
     except remembered.UnavailableError as error:
-        if not _may_use_nat(into):
-            what = (
-                "the job's new connections to its old addresses are not redirected, because this node can't "
-                "tell the job's sockets from other programs'; open connections are kept"
-            )
-            fix = "use Linux 5.11 or later with BTF, and let cw-snapshot see the root of cgroup version 2"
-            return [Finding("old-addresses", Severity.WARNING, what, str(error), fix)]
+        lack = (
+            "the job's new connections come from its new addresses, which Open MPI does not accept"
+            if _may_use_nat(into)
+            else "the job's new connections to its old addresses are not redirected"
+        )
+        what = (
+            f"{lack}, because this node can't tell the job's sockets from other programs'; "
+            "open connections are kept"
+        )
+        fix = "use Linux 5.11 or later with BTF, and let cw-snapshot see the root of cgroup version 2"
+        return [Finding("old-addresses", Severity.WARNING, what, str(error), fix)]
     return []
 
 
@@ -51,6 +55,7 @@ def translate_addresses(
             local_addresses.update(interface_addresses)
     targets = remembered.usable_targets(addresses.former)
     entries = remembered.entries_for(targets, addresses.own, local_addresses, nat_has_ports=False)
+    entries |= remembered.peer_entries(addresses.first)
     nat = False
     if entries:
         try:

@@ -41,11 +41,12 @@ def placed(job: ClusterJob, nodes: list[str], *more: list[dict[str, str]]) -> Pl
     ]
     known = {node: NODES[node] for node in nodes}
     found = place(old, nodes, known, job.former_addresses).after_migrations(job, old)
-    return keep_remembered(found, old, job, known)
+    return keep_remembered(found.with_first_addresses(job.first_addresses), old, job, known)
 
 
 def restored(job: ClusterJob, nodes: list[str]) -> ClusterJob:
     found, first = placed(job, nodes), job.start_nodes
+    job = replace(job, first_addresses=found.first_addresses)
     return replace(
         job, nodes=nodes, former_addresses=found.former, redirects=found.redirects, first_nodes=first
     )
@@ -103,6 +104,9 @@ def test_after_any_history_a_listener_is_reached_at_its_first_address(seed: int)
         found = [reached(job, first, 1000 + tree) for tree, first in enumerate(cluster[:trees])]
         assert found == list(map(address, job.nodes)), how
         assert len(job.redirects) <= len(cluster) * trees
+        seen_at = [job.first_addresses.get(present, present) for present in map(address, job.nodes)]
+        assert seen_at == list(map(address, cluster[:trees])), how
+        assert len(job.first_addresses) <= len(cluster)
 
 
 def test_trees_that_share_a_node_return_together() -> None:

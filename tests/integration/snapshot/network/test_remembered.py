@@ -1,4 +1,4 @@
-"""The addresses in one tree's own calls of bind and connect."""
+"""The addresses in one tree's own calls on its sockets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.bpf.btf import BtfError, KernelTypes
 from cw_snapshot.snapshot.network.translation import remembered
 from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, SEND, packed
-from cw_snapshot.snapshot.network.translation.remembered import TreeAddresses, entries_for, usable_targets
+from cw_snapshot.snapshot.network.translation.remembered import (
+    TreeAddresses,
+    entries_for,
+    peer_entries,
+    usable_targets,
+)
 
 A, B, C, D = (f"192.0.2.{n}" for n in range(1, 5))
 
@@ -98,20 +103,21 @@ except OSError:
 """
 
 
+def start(stack, program=PROBE):
+    command = ["unshare", "--net", "--pid", "--kill-child", sys.executable, "-IS", "-c", program]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+    process = stack.enter_context(subprocess.Popen(command, **pipes))
+    assert process.stdout.readline() == "ready\n"
+
+    def ask(*words):
+        print(*words, file=process.stdin)
+        return process.stdout.readline().strip()
+
+    return procfs.children(process.pid)[0], ask
+
+
 @pytest.mark.root
 def test_only_that_tree_is_led_elsewhere():
-    def start(stack):
-        command = ["unshare", "--net", "--pid", "--kill-child", sys.executable, "-IS", "-c", PROBE]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
-        process = stack.enter_context(subprocess.Popen(command, **pipes))
-        assert process.stdout.readline() == "ready\n"
-
-        def ask(*words):
-            print(*words, file=process.stdin)
-            return process.stdout.readline().strip()
-
-        return procfs.children(process.pid)[0], ask
-
     with ExitStack() as stack:
         stack.callback(remembered.remove_ended)
         (init, job), (_, neighbour) = start(stack), start(stack)
@@ -132,11 +138,75 @@ def test_only_that_tree_is_led_elsewhere():
         assert job("unshare", "--pid", "--fork", "connect", A, 80) == "127.0.0.5"
         assert job("connect", A, 81) == "fails", "that port is left to nftables"
 
-        TreeAddresses(init).update(entries_for({B: "127.0.0.7"}, {}, (), nat_has_ports=True), keep_bound=True)
+        TreeAddresses(init).update(
+            entries_for({B: "127.0.0.7"}, {}, (), nat_has_ports=True), in_migration=True
+        )
         assert [job("connect", A, 80), job("connect", B, 80)] == ["fails", "127.0.0.7"]
         assert job("bind", A, 80) == "127.0.0.5"
         remembered.forget(init)
         assert job("bind", A, 80) == "fails"
+
+
+SEEING = """
+import os, socket, subprocess, sys
+
+def seen(source):
+    family = socket.AF_INET6 if ":" in source else socket.AF_INET
+    server = socket.create_server(("", 0), family=family, dualstack_ipv6=":" in source)
+    client = socket.create_connection((source, server.getsockname()[1]), source_address=(source, 0))
+    accepted, (accepted_from, *_) = server.accept()
+    assert accepted_from == accepted.getpeername()[0] == client.getpeername()[0]
+    assert accepted.getsockname()[0] == source
+
+    asker, echo = socket.socket(family, socket.SOCK_DGRAM), socket.socket(family, socket.SOCK_DGRAM)
+    for end in asker, echo:
+        end.settimeout(60)
+        end.bind((source, 0))
+    asker.sendto(b"?", echo.getsockname())
+    _, sender = echo.recvfrom(1)
+    echo.sendto(b"!", sender)
+    assert asker.recvfrom(1)[1][0] == source, "an answer comes from the address that was asked"
+    print(accepted_from, sender[0], flush=True)
+
+if sys.argv[1:]:
+    sys.exit(seen(sys.argv[1]))
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+print("ready", flush=True)
+for how, source in map(str.split, sys.stdin):
+    if how == "itself":
+        seen(source)
+    elif os.fork():
+        os.wait()
+    elif how == "fork":
+        os._exit(seen(source) or 0)
+    else:
+        os.execv(sys.executable, [*sys.orig_argv, source])
+"""
+
+
+@pytest.mark.root
+def test_the_programs_that_have_moved_see_their_peers_at_first_addresses():
+    with ExitStack() as stack:
+        stack.callback(remembered.remove_ended)
+        (init, job), (_, neighbour) = start(stack, SEEING), start(stack, SEEING)
+        # Another tree has the first address of 127.0.0.6, so no datagram to that would arrive.
+        first = {"127.0.0.5": A, "::1": "2001:db8::1", "127.0.0.6": "127.0.0.5"}
+        entries = entries_for({A: "127.0.0.5", "2001:db8::1": "::1"}, {}, (), nat_has_ports=False)
+        TreeAddresses(init).update(entries | peer_entries(first))
+        for how in ("itself", "fork"):
+            assert job(how, "127.0.0.5") == f"{A} {A}"
+            assert job(how, "::ffff:127.0.0.5") == f"::ffff:{A} ::ffff:{A}"
+            assert job(how, "::1") == "2001:db8::1 2001:db8::1"
+            assert job(how, "127.0.0.6") == "127.0.0.5 127.0.0.6"
+            assert job(how, "127.0.0.7") == "127.0.0.7 127.0.0.7"
+        assert job("exec", "127.0.0.5") == neighbour("itself", "127.0.0.5") == "127.0.0.5 127.0.0.5"
+
+        changes = peer_entries({"127.0.0.7": B, "127.0.0.6": "127.0.0.6"})
+        TreeAddresses(init).update(entries | changes, in_migration=True)
+        seen = [job("itself", f"127.0.0.{number}") for number in (5, 6, 7)]
+        assert seen == [f"{A} {A}", "127.0.0.6 127.0.0.6", f"{B} 127.0.0.7"]
+        remembered.forget(init)
+        assert job("itself", "127.0.0.5") == "127.0.0.5 127.0.0.5"
 
 
 WITHOUT_MOUNT = """

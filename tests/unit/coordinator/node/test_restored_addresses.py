@@ -35,10 +35,11 @@ def test_without_bpf_only_a_private_network_gets_nat(monkeypatch, into, has_nat)
     monkeypatch.setattr(netns, "addresses", dict)
     monkeypatch.setattr(reserved_ports, "reserve", lambda *_: None)
     monkeypatch.setattr(old_addresses, "reset", lambda *_, nat: tables.append(nat))
-    moved = SimpleNamespace(own=MOVE, peers=MOVE, former=MOVE)
+    moved = SimpleNamespace(own=MOVE, peers=MOVE, former=MOVE, first={})
 
-    findings = [(finding.code, finding.evidence) for finding in addresses.check_translation(moved, into)]
-    assert findings == ([] if has_nat else [("old-addresses", "no BTF")])
+    (finding,) = addresses.check_translation(moved, into)
+    assert (finding.code, finding.evidence) == ("old-addresses", "no BTF")
+    assert ("Open MPI" if has_nat else "not redirected") in finding.what
     tree_restore = SimpleNamespace(launched=SimpleNamespace(init=1), notes=[])
     addresses.translate_addresses(tree_restore, moved, into, "table")
     assert tables == [has_nat]

@@ -27,7 +27,9 @@ def test_a_listener_is_followed_until_it_is_home() -> None:
     assert moved(*away).redirects == expected
     assert not moved(*away).former_addresses, "the source stays reachable"
     may_have_learnt = [["tcp", f"10.0.0.{n}", 0, "10.0.0.2"] for n in (3, 5)]
-    assert moved(*away, ("n5", "n2")) == replace(JOB, redirects=may_have_learnt)
+    in_open_sockets = {f"10.0.0.{n}": "10.0.0.2" for n in (3, 5)}
+    at_home = replace(JOB, redirects=may_have_learnt, first_addresses=in_open_sockets)
+    assert moved(*away, ("n5", "n2")) == at_home
 
 
 def test_other_ports_of_a_first_node_lead_to_its_tree_while_no_other_runs_there() -> None:

@@ -13,7 +13,8 @@ from cw_snapshot.storage.format.manifest import ManifestRef
 def test_the_tables_are_put_back() -> None:
     peers = {f"10.0.0.{n}": f"10.1.0.{n}" for n in range(200)}
     former = peers | {"tcp 10.0.0.1 80": "10.1.0.9"}
-    tables = AddressTables({"10.0.0.3": "10.1.0.3"}, peers, {"10.0.0.1:81": "10.1.0.2"}, former)
+    first = {new: old for old, new in peers.items()}
+    tables = AddressTables({"10.0.0.3": "10.1.0.3"}, peers, {"10.0.0.1:81": "10.1.0.2"}, former, first)
     record = {"command": ["train"], "former_addresses": peers}
     request = NodeRestoreRequest(
         "job", 3, "s", ManifestRef("ab", 1), 1, record, FilePolicy.REFUSE, None, False, False, tables
