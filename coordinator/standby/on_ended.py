@@ -144,7 +144,7 @@ def _hides_failure(caller: StandbyClient, view: JobView) -> bool:
     exit_code = os.WEXITSTATUS(wait_status) if os.WIFEXITED(wait_status) else -os.WTERMSIG(wait_status)
     if not (caller.request.run and is_own_exit(exit_code)):
         return False
-    if _has_faulty_node(caller):
+    if _has_faulty_node(caller, view):
         return True
     if not _starts_anew(caller, view):
         return False
@@ -154,7 +154,7 @@ def _hides_failure(caller: StandbyClient, view: JobView) -> bool:
     return True
 
 
-def _has_faulty_node(caller: StandbyClient) -> bool:
+def _has_faulty_node(caller: StandbyClient, view: JobView) -> bool:
     """Return whether a node has caused a wrapped pod's failure. If that is its own node, the pod is being
     deleted, and `caller` is marked as leaving.
     """
@@ -163,7 +163,7 @@ def _has_faulty_node(caller: StandbyClient) -> bool:
     from cw_snapshot.coordinator.standby.unchanged.on_fault import faulty_nodes  # slow to import
 
     with dropping(CwError):  # in doubt, it fails as it would without us
-        nodes = faulty_nodes(caller)
+        nodes = faulty_nodes(caller, is_on_trial=lost_work.is_on_trial(view))
         if nodes:
             caller.request = replace(caller.request, leaving=caller.node in nodes)
         return bool(nodes)

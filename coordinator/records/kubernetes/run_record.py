@@ -135,10 +135,14 @@ class PodFault:
     since: float
     """That of the generation at the failure. The next restore outdates the verdict."""
     judge: str
-    """The `place` of the standby whose agent decides."""
+    """The `place` of the standby whose agent decides, and replaces the pods."""
     failed_at: float
     nodes: tuple[str, ...] | None = None
     """The faulty nodes, whose pods are replaced. Empty if the failure stands, and None until the verdict."""
+    is_guess: bool = False
+    """Whether only cordons speak against those nodes, so that its twin may have failed for good."""
+    replacing_since: float = 0
+    """When `judge` began to replace the pods; 0 before the verdict, and once they are replaced."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -236,7 +236,9 @@ def restoring(caller: StandbyClient, standbys: Iterable[Standby]) -> Iterator[In
     is_saved = caller.stayed is not None and Path(caller.stayed.record.status).with_name(SAVED).exists()
     # Nor has the twin of a job that a take seems to have harmed. That may have been its own bug.
     is_harmed = caller.stayed is not None and bool(HarmMark.read(caller.stayed.record).line)
-    would_have_restarted = end.cause is OutcomeCause.PREEMPTION or not (is_saved or is_harmed)
+    # A second failure on other nodes shows that a cordon has not explained the first.
+    is_guess = generation.present_fault is not None and generation.present_fault.is_guess
+    would_have_restarted = end.cause is OutcomeCause.PREEMPTION or not (is_saved or is_harmed or is_guess)
     mark_resumed = partial(_after_resume, takes=takes, would_have_restarted=would_have_restarted)
     _note_resumed(caller, _ending(caller, mark_resumed))
 
