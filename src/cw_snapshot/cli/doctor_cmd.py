@@ -85,6 +85,9 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     Under Slurm, doctor reports which Slurm settings reduce the protection of unchanged jobs, which protection
     is lost, and what each fix changes for other jobs.
 
+    In Kubernetes, doctor creates a pod as a dry run in each protected namespace, to see that it is wrapped
+    and admitted.
+
     On a node with GPUs, doctor reports the GPUs, the driver, the RDMA devices and the stored verdict of
     `gpu-check`.
 
@@ -103,6 +106,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     )
     from cw_snapshot.coordinator.diagnostics.slurm_settings import slurm_findings
     from cw_snapshot.coordinator.diagnostics.store_contract import check_store_contract
+    from cw_snapshot.coordinator.kubernetes.dry_run import wrapped_pod_findings
     from cw_snapshot.coordinator.node.gpu import doctor as gpu_doctor
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
@@ -115,6 +119,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         findings += [check_repository(context.settings), *check_cluster(context.settings)]
         findings += cache_findings(context.settings)
         findings += slurm_findings(context.settings)
+        findings += wrapped_pod_findings(context.settings)
         findings += outgrown_findings(context.settings)
         findings += check_store_contract(context.settings)
         findings += check_job_leases(context.settings, fix=fix)
