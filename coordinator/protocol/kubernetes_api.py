@@ -13,7 +13,7 @@ import ssl
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -34,6 +34,10 @@ _LARGEST = 256 << 20
 """The size limit of a response, in bytes."""
 _IDLE = timedelta(seconds=30)
 """How long an unused connection is kept. Load balancers forget idle ones without a word to either end."""
+PAGE = 2000
+"""How many objects of a list one request asks for. That many pods are about 20 MB."""
+_PAGE_TIME = timedelta(seconds=30)
+"""Kubernetes' own objective for the latency of a list."""
 
 
 class NotInPodError(CwError):
@@ -209,6 +213,34 @@ class KubernetesApi:
             connection.close()
             raise
         return connection
+
+
+def list_pages(
+    api: KubernetesApi, path: str, absent: Collection[int] = (HTTPStatus.NOT_FOUND,), /, **query: str
+) -> Iterator[dict[str, Any]]:
+    """Yield the pages of a list. All show the instant of the first request, since the server would ignore
+    `limit` in an answer that may be out of date.
+
+    :param absent: the statuses which mean that there is no such list. It then has no page.
+    :raises KubernetesApiError: a page is missing, so the others prove nothing about what they lack (P18).
+    """
+    query["limit"] = str(PAGE)
+    while query.get("continue") != "":
+        status, page = api.call("GET", path, None, _PAGE_TIME, **query)
+        if status in absent and "continue" not in query:
+            return
+        if status != HTTPStatus.OK or "items" not in page:
+            raise KubernetesApiError(host=api.host, path=path, why=f"{status} {page.get('message')}")
+        yield page
+        query["continue"] = page["metadata"].get("continue", "")
+
+
+def list_items(api: KubernetesApi, path: str, /, **query: str) -> Iterator[Any]:
+    """Yield the objects of :func:`list_pages`, without their `managedFields`, which are large."""
+    for page in list_pages(api, path, **query):
+        for api_object in page["items"]:
+            api_object["metadata"].pop("managedFields", None)
+            yield api_object
 
 
 @cache

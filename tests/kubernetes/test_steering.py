@@ -134,7 +134,7 @@ def test_a_saved_runs_pod_waits_for_a_node_that_fits(server, tmp_path, monkeypat
     name = end.replace(" ", "-")
 
     def steer_until(what, condition):
-        return until(what, lambda: steerer.steer(settings) or condition(), 60)
+        return until(what, lambda: steerer.steer(settings, documents.runs()) or condition(), 60)
 
     def cordon(is_cordoned):
         server.ask("PATCH", "/api/v1/nodes/h100", {"spec": {"unschedulable": is_cordoned}})
@@ -146,7 +146,7 @@ def test_a_saved_runs_pod_waits_for_a_node_that_fits(server, tmp_path, monkeypat
     until("it waits", lambda: "Unschedulable" in str(server.ask("GET", f"{PODS}/{name}")["status"]))
 
     if end == "a node is free":
-        steerer.steer(settings)
+        steerer.steer(settings, documents.runs())
         cordon(False)
     elif end == "time is over":
         later = runtime.time() + 1001
@@ -157,7 +157,7 @@ def test_a_saved_runs_pod_waits_for_a_node_that_fits(server, tmp_path, monkeypat
     assert node == ("h100" if end == "a node is free" else "a100")
 
     def released_nodes():
-        steerer.steer(settings)
+        steerer.steer(settings, documents.runs())
         nodes = server.ask("GET", "/api/v1/nodes")["items"]
         return [node["metadata"]["name"] for node in nodes if affinity.RELEASE_PREFIX in str(labels_of(node))]
 

@@ -20,7 +20,11 @@ from cw_snapshot.coordinator.admin.status.slurm_fleet import note_slurm, read_sl
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import read_verdict
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.kubernetes.runner.listing import KubernetesFacts, read_kubernetes
+from cw_snapshot.coordinator.kubernetes.runner.listing import (
+    KubernetesFacts,
+    labelled_namespaces,
+    read_kubernetes,
+)
 from cw_snapshot.coordinator.kubernetes.runner.view import view_of_pods
 from cw_snapshot.coordinator.policy.fleet.reasons import node_fault_warnings
 from cw_snapshot.coordinator.protocol.messages.nccl_plugins import PLUGINS_LABEL, RankPluginsJson
@@ -74,16 +78,18 @@ def ask_slurm(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:
 
 
 def ask_kubernetes(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:
-    def read() -> Iterator[KubernetesFacts | None]:
+    def read() -> Iterator[KubernetesFacts]:
         api = kubernetes_api(settings)
-        yield read_kubernetes(api, PodRunDocuments.of(settings), open_store(settings)) if api else None
+        namespaces = labelled_namespaces(api) if api else None
+        if api and namespaces:
+            yield read_kubernetes(api, PodRunDocuments.of(settings), open_store(settings), namespaces)
 
     if not (facts.in_kubernetes and facts.store_usable):
         return
     answers, failure = remote_status.collect_with_timeout(limit, read)
     if failure:
         facts.read_errors.append(f"Kubernetes: {failure}")
-    for listing in filter(None, answers):
+    for listing in answers:
         agents = {name for name, node in facts.nodes.items() if node.answers}
         facts.pods = view_of_pods(listing, agents, runtime.time())
         facts.warnings += listing.warnings

@@ -9,14 +9,16 @@ Another run may take the id over (`inheritance.py`), and then the last one decid
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.kubernetes.admission.census import census_of
-from cw_snapshot.coordinator.kubernetes.admission.wrapping import WRAPPED_LABEL
+from cw_snapshot.coordinator.kubernetes.admission.census import census_of, created_at
+from cw_snapshot.coordinator.kubernetes.admission.wrapping import WRAPPED_LABEL, labels_of
 from cw_snapshot.coordinator.kubernetes.runner import way_back
+from cw_snapshot.coordinator.kubernetes.runner.namespace_lists import NamespaceLists
 from cw_snapshot.coordinator.kubernetes.runner.view import PUBLISH_SECONDS
 from cw_snapshot.coordinator.policy.config.model import KEPT
 from cw_snapshot.coordinator.policy.fleet.expiry import delete_unpinned
@@ -27,6 +29,8 @@ from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, po
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
 from cw_snapshot.storage.catalog.repository import Repository
 
+_EQUALITY = re.compile(r"[\w./-]+=[\w.-]*")
+
 
 def expire_runs(
     documents: PodRunDocuments,
@@ -35,6 +39,8 @@ def expire_runs(
     kept_completed: timedelta = KEPT,
 ) -> Iterator[str]:
     """Delete what has expired, and yield the id of each deleted snapshot. A suspended run keeps its own.
+
+    This reads the records anew: since the leader's last look, a run may have taken a job id over (P18).
 
     :param opened: returns the repository; called only if there is something to delete.
     :param kept_completed: as the policy file's `keep_completed_for`.
@@ -59,29 +65,57 @@ def expire_runs(
     documents.repair_names()
 
 
-def abandon_overtaken(documents: PodRunDocuments, api: KubernetesApi, now: float) -> Iterator[str]:
+def abandon_overtaken(
+    documents: PodRunDocuments, api: KubernetesApi, records: Sequence[PodRunRecord], now: float
+) -> Iterator[str]:
     """Give up the saved work of runs that go on in unwrapped pods, and yield their job ids.
 
     Unwrapped pods run without cw-snapshot, and don't call its CSI driver, so nothing else notices them. Their
     wrapped successors would go back to the old snapshot, and rewind the files.
+
+    :param records: may be out of date. They only choose the runs whose pods and records are read again.
     """
-    for record in documents.runs():
-        if not record.generation.may_have_snapshot:
-            continue
+    for record in _maybe_overtaken(
+        api, [record for record in records if record.generation.may_have_snapshot]
+    ):
         run = record.run
         selector = f"{run.selector},!{WRAPPED_LABEL}"
         pods = api.get(pod_path(run.namespace), lambda pod_list: pod_list["items"], labelSelector=selector)
         census = census_of(pods or (), (), now)
-        if census.unwrapped_at > record.generation.since:
-            stored = documents.change(run.namespace, run.name, partial(_abandon_job, job=record.job, now=now))
-            if stored:  # we can't write to such a pod's log
-                line = way_back.start_line(stored)
-                post_event(api, run.namespace, census.unwrapped, EventReason.STARTED_ANEW, line)
+        if census.unwrapped_at <= record.generation.since:
+            continue
+        edit = partial(_abandon_job, job=record.job, unwrapped_at=census.unwrapped_at, now=now)
+        stored = documents.change(run.namespace, run.name, edit)
+        is_ours = stored and stored.generation.since == now
+        if stored and is_ours:  # we can't write to such a pod's log
+            line = way_back.start_line(stored)
+            post_event(api, run.namespace, census.unwrapped, EventReason.STARTED_ANEW, line)
             yield record.job
 
 
-def _abandon_job(record: PodRunRecord | None, *, job: str, now: float) -> PodRunRecord | None:
-    return record.anew(now, UNWRAPPED) if record and record.job == job else record
+def _maybe_overtaken(api: KubernetesApi, records: Sequence[PodRunRecord]) -> Iterator[PodRunRecord]:
+    """Yield the records for which each label in the selector is on some newer unwrapped pod.
+
+    The leader's look lacks such a pod once it has finished, or its namespace has lost our label.
+    """
+    lists = NamespaceLists(api, {record.run.namespace for record in records})
+    newest: dict[tuple[str, str], float] = {}
+    for pod in sorted(lists.pods(labelSelector=f"!{WRAPPED_LABEL}"), key=created_at):
+        labels = ((pod["metadata"]["namespace"], f"{key}={value}") for key, value in labels_of(pod).items())
+        newest |= dict.fromkeys(labels, created_at(pod))
+    for record in records:
+        labels_in_selector = filter(_EQUALITY.fullmatch, record.run.selector.split(","))
+        times = (newest.get((record.run.namespace, label), 0) for label in labels_in_selector)
+        if all(time > record.generation.since for time in times):
+            yield record
+
+
+def _abandon_job(
+    record: PodRunRecord | None, *, job: str, unwrapped_at: float, now: float
+) -> PodRunRecord | None:
+    if record and record.job == job and unwrapped_at > record.generation.since:
+        return record.anew(now, UNWRAPPED)
+    return record
 
 
 def _last_holders(records: Sequence[PodRunRecord]) -> dict[str, PodRunRecord]:

@@ -2,6 +2,9 @@
 
 Every runner publishes how the takes of its own jobs go. The leader also posts Events, has the metrics,
 answers users, and lets snapshots expire. Only a pod that asks for a certain snapshot depends on any of that.
+
+One reading of the cluster, the *look*, serves the leader's loops (P12). It is evidence for no end and no
+deletion: a loop first reads again what it is about to change (P18).
 """
 
 from __future__ import annotations
@@ -66,7 +69,6 @@ from cw_snapshot.coordinator.records.unprotected import (
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
 from cw_snapshot.errors import CwError
-from cw_snapshot.storage.catalog.repository import Repository
 
 _NOTE_SECONDS = 2
 _REQUEST_SECONDS = 1
@@ -76,8 +78,9 @@ _ABANDON_SECONDS = 60
 _EXPIRY_SECONDS = 900
 _EVENT_SECONDS = 1800
 """How often an Event is posted again. Kubernetes deletes an Event after an hour."""
-_EVENTS_IN_A_LOOK = 200
-"""Warnings come first. The first look of a large cluster must not hold up the view."""
+_EVENTS_IN_A_LOOK = 20
+"""Each is a write to the cluster's etcd."""
+_ENDS_IN_A_LOOK = 200
 _NO_EVENT = ("too-young", "resuming", "opted-out", "own-wrapper", "tasks-ended")
 """The reasons that get no Event: healthy jobs pass through these states, or their owners have chosen them."""
 
@@ -129,6 +132,10 @@ class KubernetesFleet:
         self._posted: dict[tuple[str, str], tuple[str, float]] = {}
         """By namespace and pod: the last verdict that was posted there, and when."""
         self._view: FleetView | None = None
+        self._records: Callable[[], Sequence[PodRunRecord]] | None = None
+        """Returns the records of the last look, or reads them if that has failed. None before this
+        leadership's first look, and while the chart's `protect` is off.
+        """
         self._checker = StoreChecker(self._documents.store)
         self._steerer = PodSteerer(api, self._documents, log)
         self.mover = PodMover(api, self._documents, lambda: self.settings)
@@ -146,26 +153,29 @@ class KubernetesFleet:
 
     async def run(self, _on_change: Callable[[], None]) -> None:
         """Work until cancelled."""
-        loops = [
+        await asyncio.gather(
+            *(
+                repeat(failure, partial(asyncio.to_thread, work), seconds, when, self._log)
+                for failure, work, seconds, when in self.loops()
+            )
+        )
+
+    def loops(self) -> list[tuple[str, Callable[[], None], float, Callable[[], bool]]]:
+        """Return the arguments of each loop's `repeat`."""
+        return [
             ("the takes of pods can't be published", self._publish, _NOTE_SECONDS, lambda: True),
             ("the leader's grants can't be read", self._read_grants, _GRANT_SECONDS, self._needs_grants),
             ("the labelled namespaces can't be listed", self._look, _LOOK_SECONDS, self._leads),
             ("the outcomes of pods can't be counted", self._count, _LOOK_SECONDS, self._leads),
-            ("unwrapped pods can't be looked for", self._abandon, _ABANDON_SECONDS, self._leads),
+            ("unwrapped pods can't be looked for", self._abandon, _ABANDON_SECONDS, self._has_looked),
             ("departed nodes can't be forgotten", self._forget_departed_nodes, _EXPIRY_SECONDS, self._leads),
             ("snapshots of ended runs can't expire", self._expire, _EXPIRY_SECONDS, self._leads),
             ("the runs can't be compared with the repository", self._check_store, RENEW_SECONDS, self._leads),
-            ("saved runs can't be steered", self._steer, _LOOK_SECONDS, self._leads),
+            ("saved runs can't be steered", self._steer, _LOOK_SECONDS, self._has_looked),
             ("GPUs can't be watched", self._listen, _NOTE_SECONDS, self._watches_gpus),
             ("ended runs can't be recorded", self._settle, _NOTE_SECONDS, lambda: bool(self._unsettled)),
             ("users' requests can't be read", self._serve_requests, _REQUEST_SECONDS, self._takes_requests),
         ]
-        await asyncio.gather(
-            *(
-                repeat(failure, partial(asyncio.to_thread, work), seconds, when, self._log)
-                for failure, work, seconds, when in loops
-            )
-        )
 
     def note_jobs(self, jobs: Sequence[RunningJob], states: Mapping[str, PolicyJobState]) -> None:
         takes_with_runs = []
@@ -266,18 +276,23 @@ class KubernetesFleet:
 
     def _look(self) -> None:
         """Update the view of the running jobs, and post each job's verdict as an Event."""
+        facts = None
         try:
-            facts = read_kubernetes(self._api, self._documents, open_store(self.settings))
+            namespaces = labelled_namespaces(self._api)
+            if namespaces is not None:  # runs end and expire also once no namespace has our label
+                facts = read_kubernetes(self._api, self._documents, open_store(self.settings), namespaces)
         except Exception:
             self._view = None
+            self._records = self._documents.runs
             raise
+        self._records = facts.records.copy if facts else None
         self._nodes_with_watched_gpus = _nodes_with_watched_gpus(facts) if facts else set()
-        if facts is None or self.settings.cluster is None:
+        if facts and (facts.ending or any(map(_asks_for_snapshot, facts.records))):
+            self._unsettled = facts
+        if not (facts and namespaces and self.settings.cluster):
             self._view = None
             self.mover.note_look((), ())
             return
-        if facts.ending or any(map(_asks_for_snapshot, facts.records)):
-            self._unsettled = facts
         now = runtime.time()
         judged = list(judged_runs(facts, set(ClusterFile.load(self.settings.cluster).nodes), now))
         self._view = FleetView([job for _, job in judged])
@@ -287,9 +302,14 @@ class KubernetesFleet:
         first_pods = {(listed.run.namespace, listed.pods[0]) for listed, _ in judged}
         self._posted = {pod: posted for pod, posted in self._posted.items() if pod in first_pods}
         due = [(listed, job) for listed, job in judged if self._is_event_due(listed, job, now)]
-        due.sort(key=lambda pair: not pair[1].code)
+        due.sort(key=lambda pair: self._urgency(*pair))
         for listed, job in due[:_EVENTS_IN_A_LOOK]:
             self._post_verdict(listed, job, now)
+
+    def _has_looked(self) -> bool:
+        if not self._leads():
+            self._records = None
+        return self._records is not None
 
     def _watches_gpus(self) -> bool:
         return bool(self._nodes_with_watched_gpus) and self._leads()
@@ -303,13 +323,18 @@ class KubernetesFleet:
         is_current = verdict == _event_of(job)[0] and now - posted_at < _EVENT_SECONDS
         return job.code not in _NO_EVENT and not is_current
 
+    def _urgency(self, listed: ListedRun, job: FleetJob) -> tuple[bool, bool, float]:
+        """Sort warnings and changed verdicts first, then first verdicts, and then the oldest repetitions."""
+        verdict, posted_at = self._posted.get((listed.run.namespace, listed.pods[0]), ("", -math.inf))
+        return verdict == _event_of(job)[0], not (job.code or verdict), posted_at
+
     def _post_verdict(self, listed: ListedRun, job: FleetJob, now: float) -> None:
         pod = (listed.run.namespace, listed.pods[0])
         verdict, reason, text = _event_of(job)
         # The driver may have posted the first verdict already. A later one is posted even if the pod has had
         # it before, since its owner goes by the newest Event.
         once = "" if pod in self._posted else verdict
-        post_event(self._api, *pod, reason, text, once=once)
+        post_event(self._api, *pod, reason, text, once=once, uid=listed.first_uid)
         self._posted[pod] = (verdict, now)
 
     def _settle(self) -> None:
@@ -318,17 +343,14 @@ class KubernetesFleet:
         if facts is None or not self._leads():
             return
         opened = cache(lambda: open_repository(self.settings))
-        self._close(facts.ending[:_EVENTS_IN_A_LOOK], opened)
+        closer = RunCloser(self._api, self._documents, opened)
+        for record in facts.ending[:_ENDS_IN_A_LOOK]:
+            with isolate_job_errors(record.job, self._log):
+                closer.close(record, runtime.time())
         granter = ResumeGranter(self._api, self._documents, opened, self._log)
         for record in filter(_asks_for_snapshot, facts.records):
             with isolate_job_errors(record.job, self._log):
                 granter.answer(record)
-
-    def _close(self, records: Sequence[PodRunRecord], opened: Callable[[], Repository]) -> None:
-        closer = RunCloser(self._api, self._documents, opened)
-        for record in records:
-            with isolate_job_errors(record.job, self._log):
-                closer.close(record, runtime.time())
 
     def _takes_requests(self) -> bool:
         if not self._leads():
@@ -357,9 +379,9 @@ class KubernetesFleet:
 
     def _abandon(self) -> None:
         """Give up the snapshots of runs that have gone on in unwrapped pods."""
-        is_protection_on = labelled_namespaces(self._api) is not None
-        if is_protection_on:
-            for job in abandon_overtaken(self._documents, self._api, runtime.time()):
+        records = self._records
+        if records:
+            for job in abandon_overtaken(self._documents, self._api, records(), runtime.time()):
                 self._log(f"job {job} will not be resumed: {UNWRAPPED}")
 
     def _check_store(self) -> None:
@@ -367,17 +389,15 @@ class KubernetesFleet:
             self._checker.renew(partial(rebuild_runs, self.settings, self._api, self._documents, self._log))
 
     def _steer(self) -> None:
-        is_protection_on = labelled_namespaces(self._api) is not None
-        if is_protection_on:
-            self._steerer.steer(self.settings)
+        records = self._records
+        if records:
+            self._steerer.steer(self.settings, records())
 
     def _expire(self) -> None:
         is_protection_on = labelled_namespaces(self._api) is not None
         if not is_protection_on:
             return
         get_repository = cache(lambda: audit.audit_deletions(self.settings, open_repository(self.settings)))
-        if self._view is None:  # no look finds the ended runs while no namespace has our label
-            self._close(self._documents.runs(), get_repository)
         kept_completed = self.policy.keep_completed_for if self.policy else KEPT
         for snapshot in expire_runs(self._documents, get_repository, runtime.time(), kept_completed):
             self._log(f"snapshot {snapshot} has expired: nothing resumes its run")

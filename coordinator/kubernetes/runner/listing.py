@@ -6,15 +6,15 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cache
 from http import HTTPStatus
 from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.kubernetes.admission import wrapping
 from cw_snapshot.coordinator.kubernetes.admission.runs import ReadOwner, RunMember, is_over, member_of
+from cw_snapshot.coordinator.kubernetes.runner.namespace_lists import NamespaceLists
 from cw_snapshot.coordinator.policy.fleet.reasons import OBSERVED
-from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, list_items, list_pages
 from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord
 from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pods import (
     true_conditions,
 )
 
+UNFINISHED = "status.phase!=Succeeded,status.phase!=Failed"
 _NAMESPACES = "/api/v1/namespaces"
 _SERVICES = ("ReplicaSet", "ReplicationController", "DaemonSet", "StatefulSet", "Node")
 """The kinds of owners whose pods are no jobs."""
@@ -55,6 +56,7 @@ class ListedRun:
     no_retry_at_reboot: UnprotectedReason | None = None
     """Why it would not survive a node's reboot."""
     first_pod: PodInfo | None = None
+    first_uid: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,66 +72,67 @@ class KubernetesFacts:
     disrupted_pods: Set[tuple[str, str]] = frozenset()
     """The namespace and name of each pod that is being evicted or preempted, or has lost its node."""
     ending: Sequence[PodRunRecord] = ()
-    """The records without an end whose owners are over, according to the API server's cache."""
+    """The records without an end whose owners seem to be over. `RunCloser` asks again before it acts."""
 
 
 def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
     """Return the value of our label by namespace; None if the chart's `protect` is off."""
-    status, answer = api.call("GET", _NAMESPACES, None, api.limit, labelSelector=wrapping.PROTECT_LABEL)
-    if status == HTTPStatus.FORBIDDEN:
-        return None
-    if status != HTTPStatus.OK:
-        raise KubernetesApiError(host=api.host, path=_NAMESPACES, why=f"{status} {answer.get('message')}")
-    return {
+    pages = list(list_pages(api, _NAMESPACES, [HTTPStatus.FORBIDDEN], labelSelector=wrapping.PROTECT_LABEL))
+    labels = {
         namespace["metadata"]["name"]: wrapping.labels_of(namespace)[wrapping.PROTECT_LABEL]
-        for namespace in answer["items"]
+        for page in pages
+        for namespace in page["items"]
     }
+    return labels if pages else None
 
 
 def read_kubernetes(
-    api: KubernetesApi, documents: PodRunDocuments, cluster_store: ClusterStore
-) -> KubernetesFacts | None:
-    """Read the running jobs and what the runners have recorded. Return None if no namespace has our label.
+    api: KubernetesApi, documents: PodRunDocuments, cluster_store: ClusterStore, namespaces: Mapping[str, str]
+) -> KubernetesFacts:
+    """Read the running jobs and what the runners have recorded, with one paged list of each kind (P12).
 
+    :param namespaces: as `labelled_namespaces` returns them.
     :raises CwError: the API server does not answer.
     """
-    namespaces = labelled_namespaces(api)
-    if not namespaces:
-        return None
-    runs: list[ListedRun] = []
-    warnings = []
-    waiting_nodes = set()
-    disrupted_pods = set()
-    read = _reader_of_lists(api)
-    for namespace, label_value in namespaces.items():
-        if label_value in ("true", "observe"):
-            pods = _items(
-                api, pod_path(namespace), fieldSelector="status.phase!=Succeeded,status.phase!=Failed"
-            )
-            runs += runs_among(pods, read, is_observed=label_value == "observe")
-            disrupted_pods |= {
-                (namespace, pod["metadata"]["name"])
-                for pod in pods
-                if "DisruptionTarget" in true_conditions(pod)
-            }
-            waiting_nodes |= {pod["spec"].get("nodeName") for pod in pods if _needs_driver_now(pod)}
-        elif label_value != "false":
-            warnings.append(
-                f"namespace {namespace} is not protected: its label {wrapping.PROTECT_LABEL} must be `true` "
-                "or `observe`"
-            )
-    warnings += _missing_drivers(api, sorted(filter(None, waiting_nodes)))
+    watched = {namespace for namespace, value in namespaces.items() if value in ("true", "observe")}
+    pods = NamespaceLists(api, watched).pods(fieldSelector=UNFINISHED)
     records = documents.runs()
+    takes = documents.takes()
+    unended = [record for record in records if not record.ended_at]
+    # Owners are read last, so one that a pod or a record names is missing only if it was deleted.
+    read = NamespaceLists(api, watched | {record.run.namespace for record in unended}).owner
+
+    by_namespace: defaultdict[str, list[Any]] = defaultdict(list)
+    for pod in pods:
+        by_namespace[pod["metadata"]["namespace"]].append(pod)
+    runs = [
+        listed
+        for namespace, own_pods in by_namespace.items()
+        for listed in runs_among(own_pods, read, is_observed=namespaces[namespace] == "observe")
+    ]
+    disrupted_pods = {
+        (pod["metadata"]["namespace"], pod["metadata"]["name"])
+        for pod in pods
+        if "DisruptionTarget" in true_conditions(pod)
+    }
+    warnings = [
+        f"namespace {namespace} is not protected: its label {wrapping.PROTECT_LABEL} must be `true` "
+        "or `observe`"
+        for namespace, value in namespaces.items()
+        if namespace not in watched and value != "false"
+    ]
+    waiting_nodes = {pod["spec"].get("nodeName") for pod in pods if _needs_driver_now(pod)}
+    warnings += _missing_drivers(api, sorted(filter(None, waiting_nodes)))
     return KubernetesFacts(
         runs,
         records,
-        documents.takes(),
+        takes,
         warnings,
         read_node_faults(cluster_store),
         stopped_drivers(cluster_store, runtime.time()),
         read_switch(documents.store).is_off,
         disrupted_pods,
-        [record for record in records if not record.ended_at and is_over(record.run, read)],
+        [record for record in unended if is_over(record.run, read)],
     )
 
 
@@ -173,6 +176,7 @@ def runs_among(pods: Sequence[Any], read: ReadOwner, *, is_observed: bool = Fals
             max(map(_start_time, run_pods)),
             _lack_of_retries(ranked, at_reboot=True),
             PodInfo.from_json(run_pods[0]),
+            run_pods[0]["metadata"]["uid"],
         )
 
 
@@ -211,7 +215,7 @@ def _missing_drivers(api: KubernetesApi, nodes: Sequence[str]) -> Iterator[str]:
     if not nodes:
         return
     registered = set()
-    for csi_node in _items(api, "/apis/storage.k8s.io/v1/csinodes"):
+    for csi_node in list_items(api, "/apis/storage.k8s.io/v1/csinodes"):
         drivers = csi_node["spec"].get("drivers") or ()
         if any(driver["name"] == wrapping.DRIVER for driver in drivers):
             registered.add(csi_node["metadata"]["name"])
@@ -219,21 +223,3 @@ def _missing_drivers(api: KubernetesApi, nodes: Sequence[str]) -> Iterator[str]:
         if node not in registered:
             command = f"kubectl get pods -n cw-snapshot --field-selector spec.nodeName={node}"
             yield f"wrapped pods can't start on {node}, which has no driver; see `{command}`"
-
-
-def _items(api: KubernetesApi, path: str, **query: str) -> list[Any]:
-    return api.get(path, lambda listing: list(listing["items"]), cached=True, **query) or []
-
-
-def _reader_of_lists(api: KubernetesApi) -> ReadOwner:
-    """Return a reader that makes one request for all owners of a kind in a namespace."""
-
-    @cache
-    def owners(path: str) -> dict[str, Any]:
-        return {owner["metadata"]["name"]: owner for owner in _items(api, path)}
-
-    def read(path: str) -> Any:
-        list_path, _, name = path.rpartition("/")
-        return owners(list_path).get(name)
-
-    return read

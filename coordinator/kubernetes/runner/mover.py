@@ -15,14 +15,14 @@ from typing import Any
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.kubernetes.runner import free_nodes
-from cw_snapshot.coordinator.kubernetes.runner.listing import ListedRun, pods_of_run
+from cw_snapshot.coordinator.kubernetes.runner.listing import UNFINISHED, ListedRun, pods_of_run
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
 from cw_snapshot.coordinator.policy.fleet.node_fit import unfit_for_move
 from cw_snapshot.coordinator.policy.fleet.reasons import SHORT_GRACE_FIX
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker
 from cw_snapshot.coordinator.policy.healing.movers import NO_FREE_NODES, MoveOrder, SchedulerDrain
-from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError, list_items
 from cw_snapshot.coordinator.protocol.messages.records import RUN_LABEL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
@@ -157,8 +157,8 @@ class PodMover:
             if why:
                 return stays(f"no other node is known to suit pod {pod['metadata']['name']}, since {why}")
 
-        nodes = {node["metadata"]["name"]: node for node in self._list("/api/v1/nodes")}
-        pods = self._list("/api/v1/pods", fieldSelector="status.phase!=Succeeded,status.phase!=Failed")
+        nodes = {node["metadata"]["name"]: node for node in list_items(self._api, "/api/v1/nodes")}
+        pods = list(list_items(self._api, "/api/v1/pods", fieldSelector=UNFINISHED))
         offered = nodes.keys() - {*sources, *avoided, *self._promised(pods)}
         chosen = free_nodes.nodes_for(leaving, sorted(offered), nodes, pods)
         unfit = unfit_for_move(self._settings(), job, offered) if chosen else {}
@@ -166,9 +166,6 @@ class PodMover:
         if refused:
             chosen = free_nodes.nodes_for(leaving, sorted(offered - unfit.keys()), nodes, pods)
         return chosen or stays(f"{refused[0]} {unfit[refused[0]]}" if refused else "no other node has room")
-
-    def _list(self, path: str, **query: str) -> list[Any]:
-        return self._api.get(path, lambda listing: list(listing["items"]), cached=True, **query) or []
 
     def _promised(self, pods: Sequence[Any]) -> set[str]:
         """Return the targets of the runs whose new pods have no nodes yet."""

@@ -31,7 +31,7 @@ from cw_snapshot.coordinator.policy.fleet.node_fit import (
     steering_seconds,
 )
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
-from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, list_items
 from cw_snapshot.coordinator.protocol.messages.checkup import NodeKind
 from cw_snapshot.coordinator.records.commands import digest
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
@@ -40,6 +40,7 @@ from cw_snapshot.coordinator.records.protection_switch import read_switch
 
 _CONFIG_MAP = "/api/v1/namespaces/cw-snapshot/configmaps/steering"
 _NODES = "/api/v1/nodes"
+_PODS = "/api/v1/pods"
 _KINDS_SECONDS = 300.0
 """For how long the runner remembers the kinds of all nodes."""
 _SNAPSHOTS_IN_A_LOOK = 200
@@ -94,21 +95,30 @@ class PodSteerer:
         self._runs: dict[tuple[str, float], _SavedRun] = {}
         """By job id and `RunGeneration.since`."""
 
-    def steer(self, settings: Settings) -> None:
+    def steer(self, settings: Settings, records: Sequence[PodRunRecord]) -> None:
         """Bring the ConfigMap and the nodes' labels up to date."""
         config_map = self._api.get(_CONFIG_MAP, dict, cached=False)
         if config_map is None:
             return
-        nodes = {node["metadata"]["name"]: node for node in self._list(_NODES)}
+        saved_records = {
+            (record.job, record.generation.since): record
+            for record in records
+            if record.generation.state == "adopted" and record.generation.has_snapshot
+        }
+        self._runs = {key: saved for key, saved in self._runs.items() if key in saved_records}
+        # Nodes are large. While all are alike, or no run has a snapshot, only our old labels matter.
+        is_needed = saved_records and self._kinds_differ(settings)
+        listed_nodes = list_items(self._api, _NODES, labelSelector="" if is_needed else KIND_LABEL)
+        nodes = {node["metadata"]["name"]: node for node in listed_nodes}
         waiting: dict[str, list[Any]] = {}
-        for pod in self._list("/api/v1/pods", fieldSelector="spec.nodeName="):
+        for pod in list_items(self._api, _PODS, fieldSelector="spec.nodeName=") if nodes else ():
             waiting.setdefault(affinity.token_of(pod), []).append(pod)
 
         entries: dict[str, str] = {}
         try:
-            if not read_switch(self._documents.store).is_off:
-                entries = self._entries(settings, nodes, waiting)
-        finally:  # a repository or an agent that is away must keep no pod waiting
+            if is_needed and not read_switch(self._documents.store).is_off:
+                entries = self._entries(settings, saved_records, nodes, waiting)
+        finally:  # a repository that is away must keep no pod waiting
             steered_tokens = {entry.partition(" ")[0] for entry in entries.values()}
             released = waiting.keys() - steered_tokens - {""}
             placed = self._placed_tokens(nodes)
@@ -118,8 +128,10 @@ class PodSteerer:
         if entries != config_map.get("data", {}):
             self._api.change("PUT", _CONFIG_MAP, config_map | {"data": entries})
 
-    def _list(self, path: str, *, cached: bool = True, **query: str) -> list[Any]:
-        return self._api.get(path, lambda listing: list(listing["items"]), cached=cached, **query) or []
+    def _kinds_differ(self, settings: Settings) -> bool:
+        with isolate_job_errors("list of nodes", self._log):  # an agent that is away must keep no pod waiting
+            self._ask_nodes(settings)
+        return len(set(map(kind_name, self._kinds.values()))) > 1
 
     def _placed_tokens(self, nodes: Mapping[str, Any]) -> dict[str, set[str]]:
         """Return the tokens of each node's pods, if any node has a run's label."""
@@ -127,29 +139,20 @@ class PodSteerer:
             key.startswith(RELEASE_PREFIX) for node in nodes.values() for key in labels_of(node)
         )
         tokens: dict[str, set[str]] = {}
-        for pod in (
-            self._list("/api/v1/pods", cached=False, labelSelector=WRAPPED_LABEL) if has_release else ()
-        ):
+        for pod in list_items(self._api, _PODS, labelSelector=WRAPPED_LABEL) if has_release else ():
             if pod["status"]["phase"] in ("Pending", "Running"):
                 tokens.setdefault(pod["spec"].get("nodeName", ""), set()).add(affinity.token_of(pod))
         return tokens
 
     def _entries(
-        self, settings: Settings, nodes: Mapping[str, Any], waiting: Mapping[str, Sequence[Any]]
+        self,
+        settings: Settings,
+        records: Mapping[tuple[str, float], PodRunRecord],
+        nodes: Mapping[str, Any],
+        waiting: Mapping[str, Sequence[Any]],
     ) -> dict[str, str]:
-        records = {
-            (record.job, record.generation.since): record
-            for record in self._documents.runs()
-            if record.generation.state == "adopted" and record.generation.has_snapshot
-        }
-        self._runs = {key: saved for key, saved in self._runs.items() if key in records}
-        if not records:
-            return {}
-        self._ask_nodes(settings, set(nodes))
         # One node of each kind stands for all, since there may be thousands of runs.
         examples = {kind_name(kind): kind for kind in self._kinds.values()}
-        if len(examples) < 2:
-            return {}
         nodes_by_kind: dict[str, list[Any]] = {}
         for name in self._kinds.keys() & nodes.keys():
             nodes_by_kind.setdefault(kind_name(self._kinds[name]), []).append(nodes[name])
@@ -172,16 +175,16 @@ class PodSteerer:
                 self._log(f"job {record.job} waits no longer for nodes that can restore it")
         return entries
 
-    def _ask_nodes(self, settings: Settings, names: set[str]) -> None:
+    def _ask_nodes(self, settings: Settings) -> None:
         """Ask the nodes that are new, and now and then all."""
         if settings.cluster is None:
             raise NoClusterError()
+        cluster = Cluster.load(settings.cluster)
         if runtime.monotonic() - self._asked_at > _KINDS_SECONDS:
             self._asked_at = runtime.monotonic()
             self._asked_nodes = set()
-            self._kinds = {name: kind for name, kind in self._kinds.items() if name in names}
-        cluster = Cluster.load(settings.cluster)
-        new_nodes = (names & cluster.nodes.keys()) - self._asked_nodes
+            self._kinds = {name: kind for name, kind in self._kinds.items() if name in cluster.nodes}
+        new_nodes = cluster.nodes.keys() - self._asked_nodes
         if new_nodes:
             self._kinds |= kinds_of(cluster, new_nodes)
             self._asked_nodes |= new_nodes

@@ -64,21 +64,28 @@ class EventSubject:
 
 
 def post_event(
-    api: KubernetesApi | None, namespace: str, pod: str, reason: EventReason, text: str, once: str = ""
+    api: KubernetesApi | None,
+    namespace: str,
+    pod: str,
+    reason: EventReason,
+    text: str,
+    once: str = "",
+    uid: str = "",
 ) -> None:
     """Add an Event to a pod. Nothing happens without a server, its answer, or the right to create Events,
     which is optional.
 
     :param once: a pod gets no second Event with this word, as long as Kubernetes keeps the first.
+    :param uid: the pod's, which saves a request.
     """
     is_in_pod = namespace and pod
     if api is None or not is_in_pod:
         return
     api = replace(api, limit=_LIMIT)
     with suppress(KubernetesApiError):
-        uid = api.get(pod_path(namespace, pod), lambda pod_object: pod_object["metadata"]["uid"])
+        uid = uid or api.get(pod_path(namespace, pod), lambda read: read["metadata"]["uid"]) or ""
         metadata = {"name": f"{uid}.{once}"} if once else {"generateName": f"{pod}-"}
-        event = _event(metadata, EventSubject("Pod", namespace, pod, uid or ""), reason, text)
+        event = _event(metadata, EventSubject("Pod", namespace, pod, uid), reason, text)
         api.change("POST", f"/api/v1/namespaces/{namespace}/events", event)
 
 

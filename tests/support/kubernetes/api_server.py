@@ -35,8 +35,9 @@ def _store_manifests() -> str:
 class ApiServer:
     """`admin` may do everything, and `agent` what the shipped roles allow the agents' pods."""
 
-    def __init__(self, folder: Path, port: int, process: subprocess.Popen[bytes]) -> None:
+    def __init__(self, folder: Path, port: int, process: subprocess.Popen[bytes], etcd: str) -> None:
         self.folder, self.port, self._process = folder, port, process
+        self.etcd = etcd
         self.admin, self.agent = (
             KubernetesApi("127.0.0.1", port, folder / "ca.pem", folder / user, _LIMIT) for user in _USERS
         )
@@ -128,7 +129,7 @@ def api_server(folder: Path, server_options: str = "") -> Iterator[ApiServer]:
             --service-account-signing-key-file api.key --service-account-issuer https://kubernetes.default.svc
             --token-auth-file tokens.csv --authorization-mode RBAC --allow-privileged {server_options}""",
         )
-        server = ApiServer(folder, port, process)
+        server = ApiServer(folder, port, process, clients)
         until("the API server is ready", server.is_ready)
         server.apply(chart.manifests("namespace.yaml", "rbac.yaml", protect=False))
         yield server

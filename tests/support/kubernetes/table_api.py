@@ -43,7 +43,9 @@ class TableApi:
     def change(self, _method, _path, event):
         self.events.append(event)
 
-    def call(self, _method, _path, event, _limit):
+    def call(self, method, path, event, _limit, /, **_):
+        if method == "GET":
+            return 200, self.get(path) | {"metadata": {}}
         if event["metadata"] in [known["metadata"] for known in self.events]:
             return 409, {}
         self.events.append(event)

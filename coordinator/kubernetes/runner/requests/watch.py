@@ -13,9 +13,8 @@ from http import HTTPStatus
 from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, list_pages
 
-_PAGE = 500
 _WATCH_TIME = timedelta(seconds=1)
 _ABSENT_SECONDS = 60
 """For so long, a kind that is not installed is not asked for again."""
@@ -58,19 +57,16 @@ class WorkloadWatch:
             self._version = workload["metadata"]["resourceVersion"]
 
     def _list(self) -> None:
-        query = {"limit": str(_PAGE)}
         uids = set[str]()
-        while query.get("continue") != "":
-            status, page = self._api.call("GET", self._path, None, self._api.limit, **query)
-            if status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):  # or the chart's `protect` is off
-                self._absent_at = runtime.monotonic()
-                return
-            if status != HTTPStatus.OK:
-                why = f"{status} {page.get('message')}"
-                raise KubernetesApiError(host=self._api.host, path=self._path, why=why)
+        version = ""
+        # It is forbidden while the chart's `protect` is off.
+        for page in list_pages(self._api, self._path, (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN)):
             for workload in page["items"]:
                 uids.add(workload["metadata"]["uid"])
                 self._on_object(workload)
-            query["continue"] = page["metadata"].get("continue", "")
-        self._on_gone(lambda uid: uid not in uids)
-        self._version = page["metadata"]["resourceVersion"]
+            version = page["metadata"]["resourceVersion"]
+        if version:
+            self._on_gone(lambda uid: uid not in uids)
+        else:
+            self._absent_at = runtime.monotonic()
+        self._version = version

@@ -24,7 +24,7 @@ from datetime import timedelta
 from http import HTTPStatus
 from typing import Any, Literal
 
-from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.protocol.kubernetes_api import PAGE, KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.records.store.interface import (
     ClusterStoreDeniedError,
     ClusterStoreUnreachableError,
@@ -42,7 +42,6 @@ _CALL = timedelta(seconds=4.5)
 _WRITE_TRY = timedelta(seconds=3)
 """How long a write waits for its answer. The rest of its time is for finding out whether it has happened."""
 _PAUSE = timedelta(seconds=0.25)
-_PAGE = 200
 _REFUSED = (HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND)
 
 
@@ -131,7 +130,7 @@ class NamespacedObjects:
 
     def select(self, label: str, value: str) -> Iterator[KubernetesObject]:
         """Yield the objects with a label. All pages show the same instant."""
-        query = {"labelSelector": f"{label}={value}", "limit": str(_PAGE)}
+        query = {"labelSelector": f"{label}={value}", "limit": str(PAGE)}
         while True:
             _, page = self._send(_ApiCall.begin(), "GET", "", None, **query)
             with self._parsing():

@@ -17,6 +17,7 @@ from itertools import count
 from typing import Any
 
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from tests.support.kubernetes.selectors import meets
 from tests.support.simulation.network import network
 from tests.support.simulation.scheduler import EPOCH, Machine, scheduler
 from tests.support.simulation.store import store
@@ -31,17 +32,6 @@ _KEY = "cw-snapshot/key"
 def timestamp(at: float) -> str:
     """Return a virtual time as Kubernetes writes it, in whole seconds."""
     return datetime.fromtimestamp(int(EPOCH + at), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def _meets(terms: str, values: Mapping[str, Any]) -> bool:
-    """Return whether labels or fields meet a selector of `KEY`, `!KEY`, `KEY=VALUE` and `KEY!=VALUE`."""
-    for term in filter(None, terms.split(",")):
-        key, equals, wanted = term.partition("=")
-        is_negated = "!" in key
-        value = values.get(key.strip("!"))
-        if (value == wanted if equals else value is not None) == is_negated:
-            return False
-    return True
 
 
 def _fields(api_object: Any) -> dict[str, str]:
@@ -133,8 +123,8 @@ class MemoryApiServer:
         items = [
             item
             for item in objects.values()
-            if _meets(query.get("labelSelector", ""), item["metadata"].get("labels", {}))
-            and _meets(query.get("fieldSelector", ""), _fields(item))
+            if meets(query.get("labelSelector", ""), item["metadata"].get("labels", {}))
+            and meets(query.get("fieldSelector", ""), _fields(item))
         ]
         return HTTPStatus.OK, {"metadata": {}, "items": items}
 

@@ -152,10 +152,10 @@ def test_restores_that_fail_in_a_rolling_drain_do_not_count(run):
 @pytest.mark.parametrize("is_gone", [False, True])
 def test_no_snapshot_outlasts_a_start_in_unwrapped_pods(run, is_gone):
     run.begin(has_snapshot=True)
-    assert not list(abandon_overtaken(run.documents, run.api, run.now))
-    run.create("b", 1, wrapped=False)
+    assert not list(abandon_overtaken(run.documents, run.api, run.documents.runs(), run.now))
+    run.create("b", 1, wrapped=False, labels={"batch.kubernetes.io/job-name": "llama"})
     if is_gone:
-        assert list(abandon_overtaken(run.documents, run.api, run.now))
+        assert list(abandon_overtaken(run.documents, run.api, run.documents.runs(), run.now))
         assert "not wrapped" in run.api.events[0]["message"]
         run.api.remove(run.pods["b"])
     evict(run.pods["b"], run.now)

@@ -154,6 +154,7 @@ def test_the_newest_event_is_the_verdict(tmp_path, monkeypatch):
     runner = fleet.KubernetesFleet(api, Settings(tmp_path), lambda: True, print)
     runner.settings = mock.Mock()
     monkeypatch.setattr(fleet, "open_store", lambda _: None)
+    monkeypatch.setattr(fleet, "labelled_namespaces", lambda _: {"team": "true"})
     monkeypatch.setattr(fleet.ClusterFile, "load", lambda _: mock.Mock(nodes=["n0"]))
     monkeypatch.setattr(fleet.runtime, "time", lambda: NOW)
     for takes in ({}, {}, {"stale_at": 1}, {}, {"cost": SaveCost(400)}):
