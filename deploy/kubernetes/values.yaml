@@ -16,8 +16,8 @@ nodeSelector: {}
 protect: true
 # Is added to the grace period of those jobs' pods. It must cover a whole take, and a regular one that is under way.
 saveSeconds: 300
-# Gives those Jobs a failure policy by which an eviction costs no retry, so that Jobs without retries are protected too.
-# It can't be taken back: if a later pod of such a Job is not wrapped, it starts from the beginning where it would have failed.
+# "Resume or fail": changes the failure rules of Jobs, JobSets and Kubeflow's jobs, so that those without retries are protected too.
+# It can't be taken back: while admission is away or turned off, such a workload gets no new pod.
 ignoreDisruptions: false
 # What changes those pods: a MutatingAdmissionPolicy (`policy`), a `webhook`, or with `auto` the first if the cluster has it.
 admission: auto

@@ -12,18 +12,25 @@ import yaml
 
 from cw_snapshot.coordinator.kubernetes.admission import resume_mark, wrapping
 from cw_snapshot.coordinator.kubernetes.admission.annotations import pod_templates
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS, OWNERS_BY_NAME
 from tests.support.kubernetes.api_server import api_server
 from tests.support.kubernetes.chart import DEPLOY
 from tests.support.kubernetes.cluster import PROGRAMS, until
 from tests.support.kubernetes.controllers import kinds, manifests
 from tests.support.kubernetes.controllers.objects import add_metadata
-from tests.support.kubernetes.random_pods import random_workload
+from tests.support.kubernetes.random_pods import (
+    random_job,
+    random_pod,
+    random_workload,
+    random_workload_with_roles,
+)
 from tests.support.kubernetes.table_api import TEMPLATE
 from tests.support.kubernetes.table_controllers import admitted as admitted_by_webhook
 
 pytestmark = pytest.mark.slow
 ASKS = {"cw-snapshot/from": "Job/old"}
-KINDS = ("job", "jobset", "trainjob", "pytorchjob", "leaderworkerset")
+KINDS = [name.lower() for name in OWNERS_BY_NAME]
+MUTATING = "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmission"
 POLICIES = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies"
 
 
@@ -123,6 +130,35 @@ def test_a_marked_pod_is_wrapped_or_refused(server):
     assert "its pod was not wrapped" in tried(server, marked)
 
 
+def test_a_stateful_set_that_does_not_ask_for_protection_is_refused(server):
+    manifest = workload("statefulset")
+    del manifest["spec"]["template"]["metadata"]["labels"][wrapping.PROTECT_LABEL]
+    assert "do not ask for protection" in tried(server, manifest)
+
+
+def test_the_policy_wraps_the_pods_of_the_same_owners_as_the_webhook(server):
+    wrapped_kinds = set()
+    for manifest in map(random_pod, range(400)):
+        answer = tried(server, manifest)
+        if isinstance(answer, dict):
+            assert wrapping.is_wrapped(answer) == (wrapping.why_left_alone(manifest) is None), manifest
+            wrapped_kinds |= (
+                {wrapping.owner_kind_of_pod(answer).name} if wrapping.is_wrapped(answer) else set()
+            )
+    assert wrapped_kinds >= {"Job", "TFJob", "MPIJob", "VolcanoJob"}
+
+
+def test_the_agents_may_read_each_kind_and_change_none(server):
+    server.apply(rendered("runs.yaml"))
+
+    def status(method, path):
+        return server.agent.call(method, path, None, server.agent.limit)[0]
+
+    until("the roles apply", lambda: status("GET", OWNERS[0].path()) == 200, 60)
+    for owner in OWNERS:
+        assert (status("GET", owner.path()), status("DELETE", owner.path("team", "a"))) == (200, 403)
+
+
 def test_a_kind_that_is_never_resumed_is_refused(server):
     spec = {"schedule": "@daily", "jobTemplate": {"spec": workload()["spec"]}}
     cron = {"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "a"}, "spec": spec}
@@ -168,13 +204,63 @@ def labelled(server, namespace, value):
         server.ask("PATCH", path, {"metadata": {"labels": labels}})
 
 
+def test_with_ignore_disruptions_the_policies_change_what_the_webhook_does(server):
+    server.ask("DELETE", f"{MUTATING}policybindings")
+    server.ask("DELETE", f"{MUTATING}policies")
+    server.apply(rendered("admission-policy.yaml", "--set=ignoreDisruptions=true"))
+    for kind in ("job", "pytorchjob", "paddlejob", "jaxjob", "xgboostjob", "mpijob"):
+        manifest = workload(kind, {}) | {"metadata": {"name": "third"}}
+        manifest["spec"] |= {"runPolicy": {"backoffLimit": 0}, "backoffLimit": 0}
+        until(
+            f"a {kind} is changed", lambda manifest=manifest: "no-retries" in str(tried(server, manifest)), 60
+        )
+    changed_count = 0
+    for manifest in map(random_workload_with_roles, range(200)):
+        expected = admitted_by_webhook(manifest, path="/")
+        assert tried(server, manifest)["spec"] == expected["spec"]
+        changed_count += expected != manifest
+    assert 20 < changed_count < 150
+    for manifest in map(random_job, range(200)):
+        answer = tried(server, manifest)
+        if isinstance(answer, dict):
+            expected = admitted_by_webhook(manifest, path="/")
+            assert added_to(answer) == added_to(expected)
+            assert restart_policy_of(answer) == restart_policy_of(expected)
+
+
+def restart_policy_of(job):
+    return job["spec"]["template"]["spec"]["restartPolicy"]
+
+
+@pytest.mark.parametrize("kind", ["job", "pytorchjob"])
+def test_with_ignore_disruptions_a_manifest_can_be_applied_again(server, kind):
+    manifest = workload(kind, {})
+    manifest["metadata"]["name"] = "third"
+    if kind == "job":
+        manifest["spec"]["backoffLimit"] = 0
+        manifest["spec"]["template"]["spec"]["restartPolicy"] = "OnFailure"
+    else:
+        manifest["spec"]["runPolicy"] = {"backoffLimit": 0}
+    stored = server.ask("POST", path_of(manifest), manifest)
+    assert "OnFailure" not in str(stored["spec"])
+    assert server.ask("PATCH", f"{path_of(manifest)}/third", manifest)["spec"] == stored["spec"]
+
+
+def test_a_pod_that_may_run_only_once_is_wrapped_or_refused(server):
+    marked = pod({wrapping.ADDED_POLICY: wrapping.NO_RETRIES})
+    assert "--require-proof" in tried(server, marked)["spec"]["containers"][0]["command"]
+    assert "allows no second start" in tried(server, marked, "default")
+    assert isinstance(tried(server, marked | {"spec": marked["spec"] | {"hostPID": True}}), dict)
+    assert isinstance(tried(server, pod({wrapping.ADDED_POLICY: wrapping.HAS_RETRIES}), "default"), dict)
+
+
 def test_without_our_admission_or_protection_it_is_refused(server):
     """This test leaves the server so, and must be the last."""
-    server.ask("DELETE", "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicybindings")
+    server.ask("DELETE", f"{MUTATING}policybindings")
     until("no pod is wrapped", lambda: "its pod was not wrapped" in tried(server, pod(ASKS)), 60)
     for kind in KINDS:
         until("none is marked", lambda kind=kind: "is away" in tried(server, workload(kind)), 60)
-    policy, _ = yaml.safe_load_all(rendered("must-resume.yaml", "--set=protect=false"))
+    policy, *_ = yaml.safe_load_all(rendered("must-resume.yaml", "--set=protect=false"))
     server.ask("PATCH", f"{POLICIES}/{policy['metadata']['name']}", {"spec": policy["spec"]})
     until("it says why", lambda: "protects no unchanged jobs" in tried(server, workload()), 60)
     assert isinstance(tried(server, pod({})), dict)

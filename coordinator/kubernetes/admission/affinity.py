@@ -13,20 +13,27 @@ from collections.abc import Callable
 from typing import Any
 
 from cw_snapshot.coordinator.kubernetes.admission.wrapping import LWS, controller_of, labels_of
+from cw_snapshot.coordinator.records.kubernetes.owners import (
+    JOB_SET,
+    LEADER_WORKER_SET,
+    MPI_JOB,
+    owner_kind_at,
+)
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun
 
 KIND_LABEL = "cw-snapshot/kind"
 RELEASE_PREFIX = "cw-snapshot/any-"
 """With a run's token, the label of the nodes that it avoids no longer."""
 _JOBSET = "jobset.sigs.k8s.io/jobset-name"
+_KUBEFLOW = "training.kubeflow.org/"
 _INDEX = "batch.kubernetes.io/job-completion-index"
 _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def key_of_run(run: PodRun) -> str:
-    """Return the key of a run's entry. A pod of a JobSet or a LeaderWorkerSet knows only its name."""
-    *_, plural, name = run.owner_path.split("/")
-    key = f"{run.namespace}.{name}" if plural in ("jobsets", "leaderworkersets") else run.owner_uid
+    """Return the key of a run's entry. Pods know only the name of an owner that is not their controller."""
+    is_known_by_name = owner_kind_at(run.owner_path) in (JOB_SET, LEADER_WORKER_SET, MPI_JOB)
+    key = f"{run.namespace}.{run.owner_path.rpartition('/')[2]}" if is_known_by_name else run.owner_uid
     return ".".join([key, *run.title.split("/")[2:]])
 
 
@@ -34,6 +41,8 @@ def _keys_of_pod(pod: Any, namespace: str) -> list[str]:
     """Return the keys that the pod's run may have: as a part of its owner, or as all of it."""
     labels = labels_of(pod)
     name = labels.get(_JOBSET, labels.get(f"{LWS}name"))
+    if labels.get(f"{_KUBEFLOW}operator-name") == "mpi-operator":
+        name = labels.get(f"{_KUBEFLOW}job-name")
     key = f"{namespace}.{name}" if name else controller_of(pod).get("uid", "")
     part = labels.get(f"{LWS}group-index", (pod["metadata"].get("annotations") or {}).get(_INDEX, ""))
     return [f"{key}.{part}", key]

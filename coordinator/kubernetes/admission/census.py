@@ -14,8 +14,10 @@ from typing import Any
 from cw_snapshot.coordinator.kubernetes.admission.wrapping import (
     is_wrapped,
     labels_of,
+    owner_kind_of_pod,
     training_container,
 )
+from cw_snapshot.coordinator.records.kubernetes.owners import JOB
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodCensus
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, has_ended, true_conditions
 
@@ -40,7 +42,7 @@ def census_of(pods: Sequence[Any], jobs: Sequence[Any], now: float) -> PodCensus
     return PodCensus(
         at=now,
         created=len(created),
-        ready=sum(_should_be_ready(pod, now) for pod in created),
+        ready=sum(_should_be_ready(pod, now) for pod in created) + sum(map(_blocks_its_rank, pods)),
         has_finished_rank=any(map(_has_succeeded, jobs or pods)),
         unwrapped_at=max((created_at(pod) for pod in pods if not is_wrapped(pod)), default=0),
         unwrapped=next(unwrapped_names, ""),
@@ -78,6 +80,14 @@ def _should_be_ready(pod: Any, now: float) -> bool:
     has_begun = any(init.get("containerID") for init in status.get("initContainerStatuses", ()))
     is_in_init = has_begun and "Initialized" not in true_conditions(pod)
     return is_in_init and now - _seconds(status["startTime"]) > LONGEST_INIT
+
+
+def _blocks_its_rank(pod: Any) -> bool:
+    """Return whether a failed pod has the name that its successor needs. An MPIJob and a Volcano Job may
+    never delete it, so the wait for that must count towards `resume_wait`.
+    """
+    is_kept = pod["status"]["phase"] == "Failed" and "deletionTimestamp" not in pod["metadata"]
+    return is_kept and owner_kind_of_pod(pod) not in (JOB, None)
 
 
 def created_at(pod: Any) -> float:

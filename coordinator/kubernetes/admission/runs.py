@@ -17,16 +17,25 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
-from cw_snapshot.coordinator.kubernetes.admission import retries
+from cw_snapshot.coordinator.kubernetes.admission import operator_retries, retries
 from cw_snapshot.coordinator.kubernetes.admission.wrapping import (
-    JOB,
     LWS,
-    PYTORCH_JOB,
     controller_of,
     gpus_in,
-    is_of_leader_worker_set,
-    kind_of,
     labels_of,
+    owner_kind_of_pod,
+)
+from cw_snapshot.coordinator.records.kubernetes.owners import (
+    JOB,
+    JOB_SET,
+    LEADER_WORKER_SET,
+    MPI_JOB,
+    STATEFUL_SET,
+    TRAIN_JOB,
+    VOLCANO_JOB,
+    OwnerKind,
+    owner_kind_of,
+    roles_of,
 )
 from cw_snapshot.coordinator.records.kubernetes.run_record import MOST_PODS, PodRun
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
@@ -38,12 +47,20 @@ _NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _SHOWN_OF_NAME = 24
 _INDEX = "batch.kubernetes.io/job-completion-index"
 _JOBSET = "jobset.sigs.k8s.io/"
-_KUBEFLOW = "training.kubeflow.org/"
+_POD_INDEX = "apps.kubernetes.io/pod-index"
 _PROGRAM_FIELDS = ("command", "args", "env")
-_LAUNCHER_KINDS = ("RayJob", "MPIJob")
-"""Their Job only starts the work, in other pods."""
+_LAUNCHER_KIND = "RayJob"
+"""Its Job only starts the work, in pods that we can't resume."""
 _SUCCESS_CONDITIONS = {"Complete", "Completed", "Succeeded", "SuccessCriteriaMet"}
-_END_CONDITIONS = _SUCCESS_CONDITIONS | {"Failed", "FailureTarget"}
+_FAILURE_CONDITIONS = {"Failed", "FailureTarget"}
+_CONDITIONS_OF_PHASES = {
+    "Completing": "Completed",
+    "Completed": "Completed",
+    "Terminating": "Failed",
+    "Terminated": "Failed",
+    "Failed": "Failed",
+}
+"""A Volcano Job has a phase instead. One that is `Aborted` is suspended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,15 +76,18 @@ def member_of(pod: Any, read: ReadOwner) -> RunMember:
     """Return a pod's run and rank. A pod without a known owner gets a run that serves only to list it."""
     reference = controller_of(pod)
     owners = _OwnerReader(pod["metadata"]["namespace"], read)
+    kind = owner_kind_of_pod(pod)
+    if kind is None:
+        return _unprotected_member(pod, reference, "other-owner" if reference else "no-owner")
     try:
-        if kind_of(reference) == JOB:
+        if kind is JOB:
             member = _of_job(pod, owners)
-        elif kind_of(reference) == PYTORCH_JOB:
-            member = _of_pytorch_job(pod, owners)
-        elif is_of_leader_worker_set(pod):
+        elif kind is LEADER_WORKER_SET:
             member = _of_leader_worker_set(pod, owners)
+        elif kind is STATEFUL_SET:
+            member = _of_stateful_set(pod, owners)
         else:
-            return _unprotected_member(pod, reference, "other-owner" if reference else "no-owner")
+            member = _of_roles(pod, kind, *owners.get(kind, reference))
     except _OwnerGoneError:
         return _unprotected_member(pod, reference, "no-owner")
     except (LookupError, TypeError, ValueError, ArithmeticError) as error:  # a label is missing, or no number
@@ -85,7 +105,23 @@ def is_over(run: PodRun, read: ReadOwner) -> bool:
     owner = read(run.owner_path)
     if owner is None or owner["metadata"]["uid"] != run.owner_uid:
         return True
-    return bool(owner["metadata"].get("deletionTimestamp") or true_conditions(owner) & _END_CONDITIONS)
+    is_deleted = bool(owner["metadata"].get("deletionTimestamp"))
+    return is_deleted or bool(_conditions(owner).keys() & (_SUCCESS_CONDITIONS | _FAILURE_CONDITIONS))
+
+
+def failure_reasons(owner: Any) -> list[str]:
+    """Return the `reason` of each condition by which an owner has failed."""
+    return [reason for name, reason in _conditions(owner).items() if name in _FAILURE_CONDITIONS]
+
+
+def _conditions(owner: Any) -> dict[str, str]:
+    """Return the reasons of an owner's true conditions, by their types."""
+    status = owner.get("status", {})
+    phase = status.get("state", {}).get("phase")
+    if phase in _CONDITIONS_OF_PHASES:
+        return {_CONDITIONS_OF_PHASES[phase]: ""}
+    conditions = (condition for condition in status.get("conditions", ()) if condition["status"] == "True")
+    return {condition["type"]: condition.get("reason", "") for condition in conditions}
 
 
 def has_succeeded(run: PodRun, read: ReadOwner) -> bool:
@@ -98,7 +134,7 @@ def has_succeeded(run: PodRun, read: ReadOwner) -> bool:
         int(first) <= int(run.part) <= int(last or first) for first, last in ranges
     ):
         return True
-    return bool(true_conditions(owner) & _SUCCESS_CONDITIONS)
+    return bool(_conditions(owner).keys() & _SUCCESS_CONDITIONS)
 
 
 def train_job_of(owner: Any, read: ReadOwner) -> Any:
@@ -108,7 +144,7 @@ def train_job_of(owner: Any, read: ReadOwner) -> Any:
         return None
     with dropping(_OwnerGoneError):
         owners = _OwnerReader(owner["metadata"]["namespace"], read)
-        return owners.get("trainer.kubeflow.org/v1alpha1", "trainjobs", reference)[0]
+        return owners.get(TRAIN_JOB, reference)[0]
     return None
 
 
@@ -141,7 +177,7 @@ def run_under_name(pod: Any, read: ReadOwner, name: str, old_name: str) -> PodRu
 
 def has_known_ranks(job: Any) -> bool:
     """Return whether a Job's pods do its work themselves, and each of them has a fixed rank."""
-    if controller_of(job).get("kind") in _LAUNCHER_KINDS:
+    if controller_of(job).get("kind") == _LAUNCHER_KIND:
         return False
     count = pod_count(job["spec"])
     return count <= 1 or (job["spec"].get("completionMode") == "Indexed" and count <= MOST_PODS)
@@ -162,26 +198,29 @@ class _OwnerReader:
     namespace: str
     read: ReadOwner
 
-    def get(self, api: str, plural: str, reference: Mapping[str, Any]) -> tuple[Any, PodRun]:
+    def get(self, kind: OwnerKind, reference: Mapping[str, Any]) -> tuple[Any, PodRun]:
         """Return an owner, and a run that names it."""
         name = reference["name"]
-        path = f"/apis/{api}/namespaces/{self.namespace}/{plural}/{name}"
+        path = kind.path(self.namespace, name)
         # Kubernetes does not check a reference's name, and `../` in it would lead out of the namespace.
         owner = self.read(path) if _NAME.fullmatch(name) else None
         if owner is None or reference.get("uid") not in (None, owner["metadata"]["uid"]):
             raise _OwnerGoneError
         uid = owner["metadata"]["uid"]
         run_name = f"{name[:_SHOWN_OF_NAME]}-{_digest(uid)}"
-        return owner, PodRun(self.namespace, run_name, f"{reference['kind']}/{name}", path, uid)
+        return owner, PodRun(self.namespace, run_name, f"{kind.name}/{name}", path, uid)
 
 
 def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
-    job, run = owners.get("batch/v1", "jobs", controller_of(pod))
+    job, run = owners.get(JOB, controller_of(pod))
     controller = controller_of(job)
-    if controller.get("kind") in _LAUNCHER_KINDS:
+    if controller.get("kind") == _LAUNCHER_KIND:
         return _unprotected_member(pod, controller, "other-owner")
-    if kind_of(controller) == "jobset.x-k8s.io/v1alpha2/JobSet":
+    if owner_kind_of(controller) is JOB_SET:
         return _of_job_set(pod, job, owners)
+    if owner_kind_of(controller) is MPI_JOB:
+        launcher = _of_roles(pod, MPI_JOB, *owners.get(MPI_JOB, controller))
+        return replace(launcher, no_retry=launcher.no_retry or retries.of_job(job, pod, 1))
     spec = job["spec"]
     selector = f"batch.kubernetes.io/job-name={job['metadata']['name']}"
     run = _with_pods(run, pod_count(spec), selector, [spec["template"]])
@@ -194,7 +233,7 @@ def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
 
 def _of_job_set(pod: Any, job: Any, owners: _OwnerReader) -> RunMember:
     reference = controller_of(job)
-    job_set, run = owners.get("jobset.x-k8s.io/v1alpha2", "jobsets", reference)
+    job_set, run = owners.get(JOB_SET, reference)
     controller = controller_of(job_set)
     if controller.get("kind") == "TrainJob":
         run = replace(run, title=f"TrainJob/{controller['name']}")
@@ -224,28 +263,55 @@ def _of_job_set(pod: Any, job: Any, owners: _OwnerReader) -> RunMember:
     return RunMember(run, rank, reason, retries.of_job_set(job_set, job, pod, pod_count(specs[own_part])))
 
 
-def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
-    job, run = owners.get("kubeflow.org/v1", "pytorchjobs", controller_of(pod))
-    replicas = {role.lower(): spec for role, spec in sorted(job["spec"]["pytorchReplicaSpecs"].items())}
-    sizes = {role: spec.get("replicas", 1) for role, spec in replicas.items()}
-    selector = f"{_KUBEFLOW}job-name={job['metadata']['name']}"
-    run = _with_pods(run, sum(sizes.values()), selector, [spec["template"] for spec in replicas.values()])
+def _of_roles(pod: Any, kind: OwnerKind, owner: Any, run: PodRun) -> RunMember:
+    """Ranks count through the owner's roles, and then through a role's pods."""
+    assert kind.roles is not None
+    roles = roles_of(owner, kind.roles)
+    sizes = [role.get("replicas", 0 if kind is VOLCANO_JOB else 1) for role in roles.values()]
+    selector = f"{kind.roles.name_label}={run.owner_name}"
+    run = _with_pods(run, sum(sizes), selector, [role["template"] for role in roles.values()])
+    run = replace(run, is_elastic=_is_elastic(owner["spec"], run.size))
 
     labels = labels_of(pod)
-    is_worker = labels[f"{_KUBEFLOW}replica-type"].lower() == "worker"
-    first_rank_of_role = sizes.get("master", 0) if is_worker else 0
-    elastic = job["spec"].get("elasticPolicy") or {}
-    bounds = {elastic.get("minReplicas"), elastic.get("maxReplicas")} - {None}
-    run = replace(run, is_elastic=len(bounds) > 1)
-    rank = first_rank_of_role + int(labels[f"{_KUBEFLOW}replica-index"])
-    return RunMember(run, rank, no_retry=retries.of_pytorch_job(job))
+    role = labels[kind.roles.role_label].lower()
+    if kind is not MPI_JOB:
+        index = int(labels[kind.roles.index_label])
+    elif role == "worker":  # its label counts from 1 if the launcher is a worker too
+        index = int(pod["metadata"]["name"].rpartition("-")[2])
+    else:
+        index = 0
+    position = list(roles).index(role)
+    # A pod that a scale-down has left over would get the rank of the next role's first.
+    reason = None if index < sizes[position] else UnprotectedReason("no-ranks")
+    return RunMember(run, sum(sizes[:position]) + index, reason, operator_retries.of_owner(kind, owner, role))
+
+
+def _is_elastic(spec: Any, size: int) -> bool:
+    policy = spec.get("elasticPolicy") or {}
+    bounds = {policy.get("minReplicas"), policy.get("maxReplicas")} - {None}
+    return any((len(bounds) > 1, spec.get("enableDynamicWorker"), spec.get("minAvailable", size) < size))
+
+
+def _of_stateful_set(pod: Any, owners: _OwnerReader) -> RunMember:
+    """Its pods may be of several revisions. So `template` is the pod's, and not the owner's."""
+    owner, run = owners.get(STATEFUL_SET, controller_of(pod))
+    spec = owner["spec"]
+    selected = spec["selector"].get("matchLabels") or labels_of(spec["template"])
+    selector = ",".join([*(f"{key}={value}" for key, value in sorted(selected.items())), _POD_INDEX])
+    run = _with_pods(run, spec.get("replicas", 1), selector, [spec["template"]])
+    labels = labels_of(pod)
+    revision = labels["controller-revision-hash"]
+    newest_revision = owner.get("status", {}).get("updateRevision", revision)
+    is_behind = revision != newest_revision and not _is_made_from(pod, spec["template"])
+    run = replace(run, template=_digest([run.size, revision]), programs="" if is_behind else run.template)
+    return RunMember(run, int(labels[_POD_INDEX]) - spec.get("ordinals", {}).get("start", 0))
 
 
 def _of_leader_worker_set(pod: Any, owners: _OwnerReader) -> RunMember:
     """Each group is a run. Its workers belong to its leader, so only a label names their owner."""
     labels = labels_of(pod)
-    reference = {"kind": "LeaderWorkerSet", "name": labels[f"{LWS}name"]}
-    owner, run = owners.get("leaderworkerset.x-k8s.io/v1", "leaderworkersets", reference)
+    reference = {"name": labels[f"{LWS}name"]}
+    owner, run = owners.get(LEADER_WORKER_SET, reference)
     group = str(int(labels[f"{LWS}group-index"]))
     spec = owner["spec"]["leaderWorkerTemplate"]
     templates = [spec[name] for name in ("leaderTemplate", "workerTemplate") if name in spec]

@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.kubernetes.admission import affinity, failure_polic
 from cw_snapshot.coordinator.kubernetes.admission.wrapping import patch_for
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.protocol.tls import CertificateError
+from cw_snapshot.coordinator.records.kubernetes.owners import JOB, owner_kind_of
 
 _log = logging.getLogger(__name__)
 LARGEST_REVIEW = 4 << 20
@@ -47,7 +48,7 @@ def answer_to(review: Any, path: str, save_seconds: int, steering: Path | None =
     elif path.startswith(PLUGINS_PATH):
         keys = path.removeprefix(PLUGINS_PATH).replace("-", "_").split("/")
         patch = nccl_plugins.patch_for(request["object"], keys)
-    elif request["object"].get("kind") == "Job":  # the chart sends Jobs here only with `ignoreDisruptions`
+    elif owner_kind_of(request["object"]):  # the chart sends workloads here only with `ignoreDisruptions`
         patch = failure_policy.patch_for(request["object"], is_new=request["operation"] == "CREATE")
     else:
         patch = patch_for(request["object"], save_seconds)
@@ -63,7 +64,7 @@ def _resume_patch(workload: Any, old: Any) -> list[dict[str, Any]]:
         return []
     marked = resume_mark.marked(workload, is_new=not old)
     patch = [{"op": "add", "path": "/spec", "value": marked["spec"]}]
-    return patch + (failure_policy.refusal_patch_for(marked, old) if workload["kind"] == "Job" else [])
+    return patch + (failure_policy.refusal_patch_for(marked, old) if owner_kind_of(workload) is JOB else [])
 
 
 def _entry_in(folder: Path, key: str) -> str:

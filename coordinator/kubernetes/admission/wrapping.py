@@ -10,6 +10,7 @@ import re
 from decimal import Decimal
 from typing import Any
 
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS, OwnerKind
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
 
@@ -21,7 +22,7 @@ DRIVER = "cw-snapshot"
 PLUGINS_VOLUME = "cw-snapshot-nccl"
 """The name of that volume in a pod that is not wrapped, and has only our plugins for NCCL."""
 ADDED_POLICY = "cw-snapshot/added-failure-policy"
-"""The annotation of the pods of a Job to which admission has added a failure policy. It has these values:"""
+"""The annotation of the pods whose owner's failure rules admission has changed. It has these values:"""
 NO_RETRIES = "no-retries"
 HAS_RETRIES = "has-retries"
 FAILS_IF_REFUSED = "fails-if-refused"
@@ -29,8 +30,6 @@ RESUME_FROM = "cw-snapshot/from"
 """The annotation by which a workload asks for a snapshot in place of its command."""
 MUST_RESUME = "cw-snapshot/must-resume"
 """The annotation by which admission marks the pod templates of such a workload."""
-JOB = "batch/v1/Job"
-PYTORCH_JOB = "kubeflow.org/v1/PyTorchJob"
 _OPT_OUT_VALUES = ("false", "off", "no", "0", "disabled")
 _GPU = re.compile(r"amd\.com/gpu.*|nvidia\.com/(?!.*(hostdev|mlnx|rdma|roce|sriov|net|nic)).*")
 """Sites name NVIDIA's GPUs after their model, as in nvidia.com/a100. Its NICs have the same prefix."""
@@ -63,13 +62,12 @@ def controller_of(api_object: Any) -> dict[str, Any]:
     return next((owner for owner in references if owner.get("controller")), {})
 
 
-def kind_of(reference: dict[str, Any]) -> str:
-    """Return GROUP/VERSION/KIND. The kind alone is not enough: Volcano has a Job too."""
-    return f"{reference.get('apiVersion')}/{reference.get('kind')}"
-
-
-def is_of_leader_worker_set(pod: Any) -> bool:
-    return kind_of(controller_of(pod)) == "apps/v1/StatefulSet" and f"{LWS}name" in labels_of(pod)
+def owner_kind_of_pod(pod: Any) -> OwnerKind | None:
+    """Return the row of the table of owners for which a pod is wrapped. That is `JOB` for any Job's pod."""
+    reference = controller_of(pod)
+    controller = f"{reference.get('apiVersion')}/{reference.get('kind')}"
+    labels = labels_of(pod)
+    return next((owner for owner in OWNERS if owner.pods and owner.pods.include(controller, labels)), None)
 
 
 def is_wrapped(pod: Any) -> bool:
@@ -129,7 +127,7 @@ def why_left_alone(pod: Any) -> UnprotectedReason | None:
     owner = controller_of(pod)
     if not owner:
         return UnprotectedReason("no-owner")
-    if kind_of(owner) not in (JOB, PYTORCH_JOB) and not is_of_leader_worker_set(pod):
+    if owner_kind_of_pod(pod) is None:
         return UnprotectedReason("other-owner", owner["kind"])
     return reason
 

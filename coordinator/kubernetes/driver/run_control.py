@@ -38,6 +38,7 @@ from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, Kuber
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
+from cw_snapshot.coordinator.records.kubernetes.owners import JOB, JOB_SET, STATEFUL_SET, owner_kind_at
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     PodCensus,
     PodRun,
@@ -96,7 +97,7 @@ class PodStartOrder:
     line: str = ""
     """For the pod's log: why it does not get its saved work."""
     is_refused: bool = False
-    """Whether that is the snapshot for which its user has asked."""
+    """Whether the pod is to exit with 3, as when that is the snapshot for which its user has asked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,11 +137,22 @@ class PodRunControl:
                 # Uninstalling our Helm chart removes the records, although the run goes on.
                 goes_on = pod.attempt.may_start and not pod.must_resume and self.is_uninstalled()
                 return PodStartOrder(PodStart.PLAIN if goes_on else PodStart.OVER, attempt=pod.attempt)
-            return self._decide(pod, record, pod.rank, began)
+            order = self._decide(pod, record, pod.rank, began)
+            is_outdated = order.answer is PodStart.RUN and self._is_outdated(pod, order.record or record)
+            return replace(order, answer=PodStart.PLAIN) if is_outdated else order
         order = self._join(pod, waited)
         if order.record is None:
             return order
         return self._decide(replace(pod, attempt=order.attempt), order.record, order.rank, began)
+
+    def _is_outdated(self, pod: AskingPod, record: PodRunRecord) -> bool:
+        """Return whether a rolling update has yet to replace a pod. If its job became part of a snapshot, its
+        successor would resume the old program.
+        """
+        if owner_kind_at(record.run.owner_path) is not STATEFUL_SET:
+            return False
+        pod_object = self._read(pod_path(pod.namespace, pod.name))
+        return pod_object is None or member_of(pod_object, self._read).run.template != record.run.template
 
     def must_delay_init_containers(self, namespace: str, name: str) -> bool:
         """Return whether a new pod has init containers, and a pod of its run may still be being saved.
@@ -207,6 +219,9 @@ class PodRunControl:
         member = member_of(stopped_pod, read)
         # An elastic job that is scaled down gets no pod again, and its other pods go on.
         if member.run.is_elastic and member.run.size != record.run.size:
+            return False
+        # Nor does any other, whose saved pods would wait for ever. One that is scaled to 0 is suspended.
+        if member.run.name == record.run.name and 0 < member.run.size < record.run.size:
             return False
         # Our exit status after a save would fail the owner, which a handler's 0 completes.
         no_retry = member.no_retry
@@ -308,7 +323,7 @@ class PodRunControl:
         if member.reason:
             return PodStartOrder(PodStart.PLAIN)
         run = replace(member.run, gpus=member.run.gpus or pod.has_gpu_devices)
-        of_job = PodOfJob.read(pod_object, read)
+        of_job = PodOfJob.read(pod_object, member.rank, read)
         if is_over(run, read):
             return PodStartOrder(PodStart.OVER if of_job.job or request else PodStart.PLAIN)
         awaits_status = of_job.is_status_behind and waited < STATUS_SECONDS
@@ -442,7 +457,9 @@ class PodRunControl:
                 self._announce(pod, EventReason.NOT_RESUMED, text)
             return PodStartOrder(PodStart.OVER, line=text, is_refused=True)
         if answer.runs_command and not pod.attempt.may_start:
-            return PodStartOrder(PodStart.OVER, line=self._report_failure(pod, stored))
+            # The training operator would replace a pod that exits with 143.
+            is_refused = owner_kind_at(run.owner_path).restarts is not None
+            return PodStartOrder(PodStart.OVER, line=self._report_failure(pod, stored), is_refused=is_refused)
         if not (answer.runs_command and stored.generation.why_anew):
             return PodStartOrder(answer, stored, attempt=pod.attempt)
         text = way_back.start_line(stored)
@@ -458,7 +475,7 @@ class PodRunControl:
         why = record.generation.why_anew or "it has no snapshot"
         if record.reason:
             why = decisions.why_unprotected(record.reason)
-        text = f"{record.run.title} can't be resumed: {why}. Its Job allows no retry, so this pod fails."
+        text = f"{record.run.title} can't be resumed: {why}. It allows no retry, so this pod fails."
         self._announce(pod, EventReason.NOT_RESUMED, text)
         return text
 
@@ -479,11 +496,12 @@ class PodRunControl:
         return census_of(self._selected(pod_path(run.namespace), run), self._jobs_of(run), now)
 
     def _jobs_of(self, run: PodRun) -> list[Any]:
-        jobs_path = f"/apis/batch/v1/namespaces/{run.namespace}/jobs"
-        if run.owner_path.startswith(jobs_path):
+        kind = owner_kind_at(run.owner_path)
+        if kind is JOB:
             job = self._read(run.owner_path)
             return [job] if job else []
-        return self._selected(jobs_path, run)  # a JobSet's Jobs have the labels of their pods
+        # A JobSet's Jobs have the labels of their pods.
+        return self._selected(JOB.path(run.namespace), run) if kind is JOB_SET else []
 
     def _selected(self, path: str, run: PodRun) -> list[Any]:
         objects = self.api.get(

@@ -11,7 +11,7 @@ from functools import cache, partial
 from typing import Any
 
 from cw_snapshot.coordinator.kubernetes.admission.census import is_any_leaving
-from cw_snapshot.coordinator.kubernetes.admission.runs import has_succeeded, is_over
+from cw_snapshot.coordinator.kubernetes.admission.runs import failure_reasons, has_succeeded, is_over
 from cw_snapshot.coordinator.kubernetes.admission.wrapping import RESUME_FROM
 from cw_snapshot.coordinator.kubernetes.runner.listing import pods_of_run
 from cw_snapshot.coordinator.policy.config.model import KEPT
@@ -29,13 +29,8 @@ from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
 def cause_of_end(run: PodRun, owner: Any) -> OutcomeCause:
     """Return why an owner has ended that has not succeeded. Pure."""
     is_same = owner is not None and owner["metadata"]["uid"] == run.owner_uid
-    conditions = owner.get("status", {}).get("conditions", ()) if is_same else ()
-    failures = [
-        condition
-        for condition in conditions
-        if condition["type"] in ("Failed", "FailureTarget") and condition["status"] == "True"
-    ]
-    if any(failure.get("reason") == "DeadlineExceeded" for failure in failures):
+    failures = failure_reasons(owner) if is_same else []
+    if "DeadlineExceeded" in failures:
         return OutcomeCause.TIME_LIMIT
     return OutcomeCause.OWN_END if failures else OutcomeCause.REQUESTED
 

@@ -156,6 +156,9 @@ def runs_among(pods: Sequence[Any], read: ReadOwner, *, is_observed: bool = Fals
     for ranked in members.values():
         ranked.sort(key=lambda pair: pair[0].rank)
         first_member, _ = ranked[0]
+        # An MPIJob's workers and a TFJob's servers may be left running after its end.
+        if first_member.run.owner_path and is_over(first_member.run, read):
+            continue
         run_pods = [pod for _, pod in ranked]
         unwrapped = [pod for pod in run_pods if not wrapping.is_wrapped(pod)]
         reason = first_member.reason
@@ -203,7 +206,7 @@ def _is_of_running_job(pod: Any) -> bool:
         return False
     if MIGRATING in wrapping.labels_of(pod):  # it has left its Job, whose new pod stands for it
         return False
-    return wrapping.controller_of(pod).get("kind") not in _SERVICES or wrapping.is_of_leader_worker_set(pod)
+    return wrapping.controller_of(pod).get("kind") not in _SERVICES or bool(wrapping.owner_kind_of_pod(pod))
 
 
 def _needs_driver_now(pod: Any) -> bool:

@@ -207,17 +207,21 @@ KUBERNETES_TEXTS = _COMMON_TEXTS | {
     "no-owner": ("no controller would recreate its pod", "run it as a Job"),
     "no-retries": (
         "it allows no retries, so an evicted pod would not be replaced",
-        "allow retries with `backoffLimit`, or a PyTorchJob's `restartPolicy`; or set the chart value "
-        "`ignoreDisruptions` before you submit a Job with `restartPolicy: Never`",
+        "allow retries with its `backoffLimit`, `restartPolicy` or `policies`; or set the chart value "
+        "`ignoreDisruptions` before you submit it",
     ),
     "no-retry-at-reboot": (
         "it resumes after an eviction, but would fail if its node crashed and came back within minutes",
         "leave it a retry under `backoffLimit`, and let no rule of its `podFailurePolicy` fail it at the "
-        "exit code 255",
+        "exit code 255. In an MPIJob or a Volcano Job, set `restartPolicy: OnFailure`",
+    ),
+    "unknown-rule": (
+        "cw-snapshot can't tell whether its failure rules let it outlive an eviction",
+        "remove that part of its rules, or put a rule for evictions before it",
     ),
     "other-owner": (
         "pods of this kind of controller can't be resumed",
-        "use a Job, JobSet, PyTorchJob, TrainJob or LeaderWorkerSet",
+        "use a Job, JobSet, TrainJob, PyTorchJob, MPIJob of v2beta1, Volcano Job or LeaderWorkerSet",
     ),
     "no-ranks": (
         "its pods have no fixed ranks",

@@ -57,8 +57,8 @@ class PodRun:
     is_elastic: bool = False
     """Whether its owner may change its size, and its pods may go on training when one of them is lost."""
     programs: str = ""
-    """For a LeaderWorkerSet, the digest that another owner has as `template`, if it is known. Its `template`
-    is its revision, which also changes with an annotation, such as admission's mark.
+    """For a LeaderWorkerSet or StatefulSet, the digest that another owner has as `template`, if it is known.
+    Its `template` is from its revision, which also changes with an annotation, such as admission's mark.
     """
 
     @property
@@ -110,12 +110,14 @@ class PodCensus:
 
 @dataclass(frozen=True, slots=True)
 class FirstPods:
-    """Tells the first pods of a Job from those that replace them."""
+    """Tells the first pods of an owner from those that replace them."""
 
     job_start: str
-    """The Job's uid and `startTime`. A Job that is made again or is resumed has new first pods."""
+    """The owner's uid and `startTime`. One that is made again or is resumed has new first pods."""
     created_until: float
     """The latest creation of those pods, by the API server's clock."""
+    ranks: str = ""
+    """For an owner of the training operator, those whose first pod has come, as the bits of a hex number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,7 +369,7 @@ class PodRunRecord:
     gpu_variables: dict[str, str] = field(default_factory=dict)
     """They prepare all ranks for the GPU features that the first pod's node allows."""
     first_pods: dict[str, FirstPods] = field(default_factory=dict)
-    """By the name of each of its Jobs that has no retries, but a failure policy that admission has added."""
+    """By the name of each owner of its pods that has no retries, and whose rules admission has changed."""
     same_step: bool = False
     """Whether all ranks start with the same-step hook. A rank with it waits for all others at each step."""
     mirror: int = 0

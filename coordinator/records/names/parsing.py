@@ -5,15 +5,17 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS, OWNERS_BY_NAME, VOLCANO_JOB
+
 DEFAULT_NAMESPACE = "default"
 _SLURM = re.compile(r"([0-9]{1,10})(?:_([0-9]{1,10}))?(?:\.(batch|[0-9]{1,10}))?")
-_WORKLOAD = re.compile(r"([A-Za-z]+)(?:\.[a-z0-9.-]+)?/([a-z0-9][a-z0-9.-]{0,252})(?:/([a-z0-9-]{1,63}))?")
+_WORKLOAD = re.compile(r"([A-Za-z]+)(\.[a-z0-9.-]+)?/([a-z0-9][a-z0-9.-]{0,252})(?:/([a-z0-9-]{1,63}))?")
 _NAMESPACE = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 _KINDS = {
     spelling: kind
-    for kind in ("Job", "JobSet", "TrainJob", "PyTorchJob", "LeaderWorkerSet", "RayJob", "MPIJob", "Pod")
+    for kind in (*OWNERS_BY_NAME, "RayJob", "Pod")
     for spelling in (kind.lower(), f"{kind.lower()}s")
-} | {"lws": "LeaderWorkerSet"}
+} | {owner.short_name: owner.name for owner in OWNERS if owner.short_name}
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +67,9 @@ def parse_job_name(text: str, namespace: str = "") -> SchedulerName | None:
     workload = _WORKLOAD.fullmatch(text)
     if workload is None:
         return None
-    kind, name, part = workload.groups("")
+    kind, group, name, part = workload.groups("")
+    if group.endswith(".volcano.sh"):
+        kind = VOLCANO_JOB.name
     # `llama/2026` is one of our jobs, with the beginning of a snapshot's id.
     if kind.lower() not in _KINDS and name[0].isdigit():
         return None

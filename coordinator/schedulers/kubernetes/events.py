@@ -9,19 +9,13 @@ from enum import StrEnum
 from http import HTTPStatus
 
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS_BY_NAME, owner_kind_at
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
 
 _LIMIT = timedelta(seconds=2)
 """The timeout of each request. Nothing should wait long for an Event."""
 _LONGEST = 1024
 """How many characters of a message are kept."""
-WORKLOAD_APIS = {
-    "Job": "batch/v1",
-    "JobSet": "jobset.x-k8s.io/v1alpha2",
-    "TrainJob": "trainer.kubeflow.org/v1alpha1",
-    "PyTorchJob": "kubeflow.org/v1",
-    "LeaderWorkerSet": "leaderworkerset.x-k8s.io/v1",
-}
 
 
 class EventReason(StrEnum):
@@ -52,6 +46,7 @@ class EventSubject:
     """The pod or workload that an Event is about. It need not exist any more."""
 
     kind: str
+    """`Pod`, or a name in the table of owners."""
     namespace: str
     name: str
     uid: str
@@ -59,8 +54,8 @@ class EventSubject:
     @classmethod
     def at(cls, path: str, uid: str) -> EventSubject:
         """Return the workload with this API path."""
-        *_, namespace, plural, name = path.split("/")
-        return cls(next(kind for kind in WORKLOAD_APIS if f"{kind.lower()}s" == plural), namespace, name, uid)
+        *_, namespace, _, name = path.split("/")
+        return cls(owner_kind_at(path).name, namespace, name, uid)
 
 
 def post_event(
@@ -103,9 +98,11 @@ def post_once(api: KubernetesApi, subject: EventSubject, reason: EventReason, te
 
 def _event(metadata: dict[str, str], subject: EventSubject, reason: EventReason, text: str) -> object:
     now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    owner = OWNERS_BY_NAME.get(subject.kind)
+    kind = {"apiVersion": owner.api, "kind": owner.kind} if owner else {"apiVersion": "v1"}
     return {
         "metadata": metadata,
-        "involvedObject": {"apiVersion": WORKLOAD_APIS.get(subject.kind, "v1"), **asdict(subject)},
+        "involvedObject": asdict(subject) | kind,
         "type": "Normal" if reason in _NORMAL else "Warning",
         "reason": reason,
         "message": text[:_LONGEST],

@@ -1,19 +1,18 @@
 {{- /* The rules of resume_mark.py, as expressions of CEL. Unless it says otherwise, each takes a workload. */}}
 
-{{- define "workload-rules" }}
-  - {apiGroups: [batch], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [jobs]}
-  - {apiGroups: [jobset.x-k8s.io], apiVersions: [v1alpha2], operations: [CREATE, UPDATE], resources: [jobsets]}
-  - {apiGroups: [trainer.kubeflow.org], apiVersions: [v1alpha1], operations: [CREATE, UPDATE], resources: [trainjobs]}
-  - {apiGroups: [kubeflow.org], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [pytorchjobs]}
-  - {apiGroups: [leaderworkerset.x-k8s.io], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [leaderworkersets]}
-{{- end }}
-
 {{- /* Each pod template, with the `key` under which its workload has it. */}}
 {{- define "pod-templates" }}
-  (request.kind.group == 'batch' && request.kind.kind == 'Job' ? [{'key': dyn(''), 'pod': dyn({{ . }}.spec.template)}] :
+  {{- $workload := . }}
+  {{- $owners := include "owners" "" | fromJsonArray }}
+  ({{ include "requested-kind" "" }} in [{{ range $owners }}{{ if .has_template }}'{{ .reference }}', {{ end }}{{ end }}] ?
+    [{'key': dyn(''), 'pod': dyn({{ . }}.spec.template)}] :
     {{ . }}.?spec.?replicatedJobs.orValue([]).map(j, {'key': dyn(j.name), 'pod': dyn(j.?template.?spec.?template.orValue({}))}) +
-    {{ . }}.?spec.?pytorchReplicaSpecs.orValue({}).map(role,
-      {'key': dyn(role), 'pod': dyn({{ . }}.spec.pytorchReplicaSpecs[role].?template.orValue({}))}) +
+    {{- range $owners }}{{ with .roles }}{{ if .is_list }}
+    {{ $workload }}.?spec.?{{ .field }}.orValue([]).map(role, {'key': dyn(''), 'pod': dyn(role.?template.orValue({}))}) +
+    {{- else }}
+    {{ $workload }}.?spec.?{{ .field }}.orValue({}).map(role,
+      {'key': dyn(role), 'pod': dyn({{ $workload }}.spec.{{ .field }}[role].?template.orValue({}))}) +
+    {{- end }}{{ end }}{{ end }}
     ['leaderTemplate', 'workerTemplate'].filter(name, name in {{ . }}.?spec.?leaderWorkerTemplate.orValue({})).map(name,
       {'key': dyn(name), 'pod': dyn({{ . }}.spec.leaderWorkerTemplate[name])}))
 {{- end }}

@@ -27,13 +27,6 @@
     !{{ . }}.spec.?runtimeClassName.orValue('runc').matches('^(nvidia.*|amd|runc|crun)$'))
 {{- end }}
 
-{{- define "has-known-owner" }}
-  {{ . }}.metadata.?ownerReferences.orValue([]).exists(o, o.?controller.orValue(false) && (
-    o.apiVersion + '/' + o.kind in ['batch/v1/Job', 'kubeflow.org/v1/PyTorchJob'] ||
-    o.apiVersion + '/' + o.kind == 'apps/v1/StatefulSet' &&
-      'leaderworkerset.sigs.k8s.io/name' in {{ . }}.metadata.?labels.orValue({})))
-{{- end }}
-
 {{- /* The code of the reason, or ''. */}}
 {{- define "why-left-alone" }}
   [{{ . }}.spec.containers[{{ include "training-index" . }}]].map(main,

@@ -71,9 +71,15 @@ spec:
         {{ include "cel" (list "resumed-templates" "object") }}
     - name: paths
       expression: >-
-        variables.templates.map(t,
-          request.kind.kind == 'Job' ? '/spec/template' :
-          request.kind.kind == 'PyTorchJob' ? '/spec/pytorchReplicaSpecs/' + string(t.key) + '/template' :
+        variables.templates.transformList(i, t,
+          {{- range include "owners" "" | fromJsonArray }}
+          {{- if .has_template }}
+          {{ include "requested-kind" "" }} == '{{ .reference }}' ? '/spec/template' :
+          {{- else if .roles }}
+          {{ include "requested-kind" "" }} == '{{ .reference }}' ?
+            '/spec/{{ .roles.field }}/' + string({{ .roles.is_list | ternary "i" "t.key" }}) + '/template' :
+          {{- end }}
+          {{- end }}
           request.kind.kind == 'LeaderWorkerSet' ? '/spec/leaderWorkerTemplate/' + string(t.key) :
           '/spec/replicatedJobs/' + string(object.spec.replicatedJobs.map(j, string(j.name)).indexOf(string(t.key))) + '/template/spec/template')
     - {name: gets_annotation, expression: "request.kind.kind == 'TrainJob' && request.operation == 'CREATE'"}
@@ -112,7 +118,10 @@ spec:
     namespaceSelector: {matchLabels: {cw-snapshot/protect: "true"}}
     resourceRules: [{apiGroups: [batch], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [jobs]}]
   matchConditions:
-    - {name: can-have-a-policy, expression: "object.spec.template.spec.?restartPolicy.orValue('') == 'Never'"}
+    - name: can-have-a-policy
+      expression: >-
+        object.spec.template.spec.?restartPolicy.orValue('') == 'Never' ||
+        {{ .Values.ignoreDisruptions | default false }} && object.spec.?backoffLimit.orValue(6) == 0
     {{- if not .Values.ignoreDisruptions }}
     - name: must-resume
       expression: >-
@@ -125,7 +134,7 @@ spec:
         object.spec.?completions.orValue(0) > 0 ? object.spec.completions : object.spec.?parallelism.orValue(1)
     - name: has_known_ranks
       expression: >-
-        !object.metadata.?ownerReferences.orValue([]).exists(o, o.?controller.orValue(false) && o.kind in ['RayJob', 'MPIJob']) &&
+        !object.metadata.?ownerReferences.orValue([]).exists(o, o.?controller.orValue(false) && o.kind == 'RayJob') &&
         (variables.pods <= 1 || object.spec.?completionMode.orValue('') == 'Indexed' && variables.pods <= 4096)
     - {name: has_no_policy, expression: "request.operation == 'CREATE' && !has(object.spec.podFailurePolicy)"}
     - name: ignores_disruptions
@@ -135,6 +144,7 @@ spec:
     - {name: rules, expression: "size(object.spec.?podFailurePolicy.?rules.orValue([]))"}
     - name: fails_if_refused
       expression: >-
+        (variables.pod.spec.restartPolicy == 'Never' || variables.ignores_disruptions || request.operation == 'UPDATE') &&
         {{ include "cel" (list "needs-mark" "") }} &&
         (request.operation == 'CREATE' ? variables.rules < 20 :
           variables.rules > 0 && size(oldObject.spec.?podFailurePolicy.?rules.orValue([])) == variables.rules + 1)
@@ -152,7 +162,8 @@ spec:
       jsonPatch:
         expression: >-
           (variables.gets_policy || variables.keeps_policy ?
-            [JSONPatch{op: 'add', path: '/spec/podReplacementPolicy', value: 'Failed'}] : []) +
+            [JSONPatch{op: 'add', path: '/spec/podReplacementPolicy', value: 'Failed'},
+             JSONPatch{op: 'add', path: '/spec/template/spec/restartPolicy', value: 'Never'}] : []) +
           (variables.gets_policy && !has(variables.pod.metadata.annotations) ?
             [JSONPatch{op: 'add', path: '/spec/template/metadata/annotations', value: {}}] : []) +
           (!variables.gets_policy ? [] : [
@@ -171,4 +182,57 @@ apiVersion: {{ $api }}
 kind: MutatingAdmissionPolicyBinding
 metadata: {name: cw-snapshot-failure-policy}
 spec: {policyName: cw-snapshot-failure-policy}
+{{- if .Values.ignoreDisruptions }}
+{{- range include "restartable-owners" "" | fromJsonArray }}
+---
+# Has the roles without retries resume or fail. failure_policy.py has the same rules with their reasons.
+apiVersion: {{ $api }}
+kind: MutatingAdmissionPolicy
+metadata: {name: cw-snapshot-failure-policy-{{ .plural }}}
+spec:
+  failurePolicy: Ignore
+  reinvocationPolicy: Never
+  matchConstraints:
+    namespaceSelector: {matchLabels: {cw-snapshot/protect: "true"}}
+    resourceRules: {{- include "admission-rule" . | trim | nindent 6 }}
+  variables:
+    - {name: roles, expression: object.spec.{{ .roles.field }}}
+    - {name: has_no_retries, expression: "object.spec.?runPolicy.?backoffLimit.orValue(1) == 0"}
+    - name: may_change
+      expression: >-
+        !has(object.spec.elasticPolicy) && variables.roles.map(name, variables.roles[name].template).all(pod,
+          {{ include "cel" (list "why-left-alone" "pod") }} == '')
+    - name: names
+      expression: >-
+        variables.roles.filter(name, request.operation == 'UPDATE' ?
+          'cw-snapshot/added-failure-policy' in variables.roles[name].template.?metadata.?annotations.orValue({}) :
+          variables.may_change &&
+          {{- with .restarts }}
+          (variables.has_no_retries || variables.roles[name].?restartPolicy.orValue('{{ .default }}') == 'Never'))
+          {{- else }}
+          variables.has_no_retries && name == 'Launcher')
+          {{- end }}
+  mutations:
+    - patchType: JSONPatch
+      jsonPatch:
+        {{- $path := print "'/spec/" .roles.field "/' + string(name)" }}
+        expression: >-
+          {{- if .restarts }}
+          (size(variables.names) > 0 && variables.has_no_retries ?
+            [JSONPatch{op: 'add', path: '/spec/runPolicy/backoffLimit', value: 1}] : []) +
+          variables.names.map(name, JSONPatch{op: 'add', path: {{ $path }} + '/restartPolicy', value: 'ExitCode'}) +
+          {{- end }}
+          variables.names.map(name, !has(variables.roles[name].template.metadata),
+            JSONPatch{op: 'add', path: {{ $path }} + '/template/metadata', value: {}}) +
+          variables.names.map(name, !variables.roles[name].template.?metadata.?annotations.hasValue(),
+            JSONPatch{op: 'add', path: {{ $path }} + '/template/metadata/annotations', value: {}}) +
+          variables.names.map(name, JSONPatch{op: 'add',
+            path: {{ $path }} + '/template/metadata/annotations/cw-snapshot~1added-failure-policy', value: 'no-retries'})
+---
+apiVersion: {{ $api }}
+kind: MutatingAdmissionPolicyBinding
+metadata: {name: cw-snapshot-failure-policy-{{ .plural }}}
+spec: {policyName: cw-snapshot-failure-policy-{{ .plural }}}
+{{- end }}
+{{- end }}
 {{- end }}

@@ -11,10 +11,10 @@ spec:
       - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}
       {{- include "workload-rules" . | nindent 4 }}
       # Owners of trainings that we don't resume.
-      - apiGroups: [batch, apps, kubeflow.org, ray.io, batch.volcano.sh]
+      - apiGroups: [batch, apps, kubeflow.org, ray.io]
         apiVersions: ["*"]
         operations: [CREATE, UPDATE]
-        resources: [cronjobs, deployments, statefulsets, mpijobs, tfjobs, jaxjobs, rayjobs, jobs]
+        resources: [cronjobs, deployments, mpijobs, rayjobs]
   matchConditions:
     # No other update is refused, so a workload can always be suspended, ended and deleted.
     - name: asks-for-a-snapshot
@@ -47,9 +47,11 @@ spec:
         {{- else }}
         namespaceObject.metadata.?labels[?'cw-snapshot/protect'].orValue('') != 'true' ?
           ['its namespace is not protected', 'ask an administrator for the label cw-snapshot/protect=true on it'] :
-        !variables.is_pod && !variables.is_train_job && size(variables.templates) == 0 ?
-          ['cw-snapshot resumes no ' + request.kind.kind + ' of ' + request.kind.group,
-            'annotate a Job, JobSet, TrainJob, PyTorchJob or LeaderWorkerSet'] :
+        !variables.is_pod && !{{ include "cel" (list "is-known-workload" "object") }} ?
+          (request.kind.kind == 'StatefulSet' ?
+            ['its pods do not ask for protection', 'give their template the label cw-snapshot/protect=true'] :
+            ['cw-snapshot resumes no ' + request.kind.kind + ' of ' + request.kind.group + '/' + request.kind.version,
+              'annotate one of these:{{ range include "owners" "" | fromJsonArray }} {{ .name }}{{ end }}']) :
         size(variables.reasons) > 0 ?
           ['its pods are not protected (' + variables.reasons[0] + ')', 'submit the manifest of which the snapshot was taken'] :
         variables.is_pod ?
@@ -70,4 +72,32 @@ kind: ValidatingAdmissionPolicyBinding
 metadata: { {{- $metadata -}} }
 spec:
   policyName: cw-snapshot-must-resume
+  validationActions: [Deny]
+{{- $metadata = replace "must-resume" "runs-once" $metadata }}
+---
+# `ignoreDisruptions` has made the owner of such a pod replace it although it allows no retry, and that outlasts our
+# admission. Only our wrapper keeps the replacement from starting the command again.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: { {{- $metadata -}} }
+spec:
+  matchConstraints:
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
+  matchConditions:
+    - name: runs-once
+      expression: object.metadata.?annotations[?'cw-snapshot/added-failure-policy'].orValue('') == 'no-retries'
+  validations:
+    # A wrapped pod has the reason `own-wrapper`. With any other, the owner's first pods were not wrapped either.
+    - expression: >-
+        !({{ include "cel" (list "has-known-owner" "object") }}) || {{ include "cel" (list "why-left-alone" "object") }} != ''
+      reason: Forbidden
+      message: >-
+        its owner allows no second start, and the admission of cw-snapshot, which would have this pod resume or fail, is
+        away or turned off. Fix: wait for that admission, or submit the workload again
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: { {{- $metadata -}} }
+spec:
+  policyName: cw-snapshot-runs-once
   validationActions: [Deny]

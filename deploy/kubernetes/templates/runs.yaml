@@ -23,11 +23,7 @@ metadata: {name: cw-snapshot-protect}
 rules:
   - {apiGroups: [""], resources: [namespaces, pods], verbs: [get, list]}
   # A pod's run, its size, and whether it is over.
-  - {apiGroups: [batch], resources: [jobs], verbs: [get, list]}
-  - {apiGroups: [jobset.x-k8s.io], resources: [jobsets], verbs: [get, list]}
-  - {apiGroups: [kubeflow.org], resources: [pytorchjobs], verbs: [get, list]}
-  - {apiGroups: [leaderworkerset.x-k8s.io], resources: [leaderworkersets], verbs: [get, list]}
-  - {apiGroups: [trainer.kubeflow.org], resources: [trainjobs], verbs: [get]}
+  {{- include "owner-rights" (list "get" "list") }}
   # Which nodes lack the driver.
   - {apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [list]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
@@ -47,11 +43,7 @@ kind: ClusterRole
 metadata: {name: cw-snapshot-requests}
 rules:
   # The annotations by which users ask for takes and pins. No workload is ever changed.
-  - {apiGroups: [batch], resources: [jobs], verbs: [watch]}
-  - {apiGroups: [jobset.x-k8s.io], resources: [jobsets], verbs: [watch]}
-  - {apiGroups: [kubeflow.org], resources: [pytorchjobs], verbs: [watch]}
-  - {apiGroups: [leaderworkerset.x-k8s.io], resources: [leaderworkersets], verbs: [watch]}
-  - {apiGroups: [trainer.kubeflow.org], resources: [trainjobs], verbs: [list, watch]}
+  {{- include "owner-rights" (list "watch") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

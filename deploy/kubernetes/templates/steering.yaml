@@ -50,6 +50,8 @@ spec:
     - {name: labels, expression: "object.metadata.?labels.orValue({})"}
     - name: name
       expression: >-
+        variables.labels[?'training.kubeflow.org/operator-name'].orValue('') == 'mpi-operator' ?
+          variables.labels[?'training.kubeflow.org/job-name'].orValue('') :
         variables.labels[?'jobset.sigs.k8s.io/jobset-name'].or(variables.labels[?'leaderworkerset.sigs.k8s.io/name']).orValue('')
     - name: key
       expression: >-

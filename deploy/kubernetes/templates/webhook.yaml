@@ -24,6 +24,7 @@ webhooks:
       - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}
       {{- if .Values.ignoreDisruptions }}
       - {apiGroups: [batch], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [jobs]}
+      {{- range include "restartable-owners" "" | fromJsonArray }}{{ include "admission-rule" . | trim | nindent 6 }}{{ end }}
       {{- end }}
     clientConfig:
       service: {name: webhook, namespace: cw-snapshot}

@@ -1,8 +1,4 @@
-"""What becomes of a Job without retries whose added failure policy outlasts our admission.
-
-These results are why the chart's `ignoreDisruptions` is off by default. Once no replacement starts from the
-beginning, it may be on.
-"""
+"""A Job without retries does not start again, although its added failure policy outlasts our admission."""
 
 from __future__ import annotations
 
@@ -46,17 +42,11 @@ def listed_by_the_reference(cluster):
 
 
 @pytest.mark.parametrize(
-    ("change", "starts"),
-    [
-        (switch_off_the_value, 1),
-        (stop_the_webhook, 2),
-        (remove_the_label, 2),
-        (switch_off_protection, 2),
-        (uninstall, 2),
-    ],
-    ids=lambda value: getattr(value, "__name__", value),
+    "change",
+    [switch_off_the_value, stop_the_webhook, remove_the_label, switch_off_protection, uninstall],
+    ids=lambda change: change.__name__,
 )
-def test_the_replacement_of_an_evicted_pod(site, labelled, change, starts) -> None:
+def test_the_replacement_of_an_evicted_pod(site, labelled, change) -> None:
     team = labelled()
     with site.ignoring_disruptions(**({"admission": "webhook"} if change is stop_the_webhook else {})):
         team.submit("job", team.template(script=SCRIPT), backoffLimit=0)
@@ -66,7 +56,10 @@ def test_the_replacement_of_an_evicted_pod(site, labelled, change, starts) -> No
 
         change(site, team)
         evict(team, first)
-        until("it is replaced", lambda: {uid_of(pod) for pod in team.pods("Running")} - {uid_of(first)})
-        before = (team.data / "steps").stat().st_size
-        until("it makes steps", lambda: (team.data / "steps").stat().st_size > before + 2)
-        assert (team.data / "starts").read_text().count("\n") == starts
+        if change is switch_off_the_value:
+            until("it is replaced", lambda: set(map(uid_of, team.pods("Running"))) - {uid_of(first)})
+            before = (team.data / "steps").stat().st_size
+            until("it makes steps", lambda: (team.data / "steps").stat().st_size > before + 2)
+        else:
+            until("it is refused", lambda: "allows no second start" in team.events("FailedCreate"))
+        assert (team.data / "starts").read_text().count("\n") == 1

@@ -10,7 +10,8 @@ from tests.support.kubernetes.cluster import until
 from tests.support.kubernetes.deployment import losses
 from tests.support.kubernetes.pods import APART, node_of, undisturbed
 
-SUCCESS = {"job": "Complete", "jobset": "Completed", "pytorchjob": "Succeeded", "trainjob": "Complete"}
+SUCCESS = {"job": "Complete", "jobset": "Completed", "trainjob": "Complete"}
+SUCCESS |= dict.fromkeys(("pytorchjob", "jaxjob", "xgboostjob", "tfjob", "mpijob"), "Succeeded")
 
 
 def uid_of(pod):

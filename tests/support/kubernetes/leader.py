@@ -7,7 +7,7 @@ from cw_snapshot.coordinator.kubernetes.runner.requests.service import RequestSe
 from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApiError
-from cw_snapshot.coordinator.schedulers.kubernetes.events import WORKLOAD_APIS
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS_BY_NAME
 from tests.support.kubernetes.table_api import DEFAULT_POLICY
 
 
@@ -26,7 +26,7 @@ class Leader:
         def call(method, path, body, limit, /, **_):
             if method == "POST":
                 return self._write(post, method, path, body, limit)
-            if path != f"/apis/{WORKLOAD_APIS[kind]}/{kind.lower()}s":
+            if path != OWNERS_BY_NAME[kind].path():
                 return 404, {}
             self.lists += 1
             jobs = {job["metadata"]["uid"]: job for _, job in self.changes}

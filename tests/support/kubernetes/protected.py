@@ -73,7 +73,9 @@ policies:
     link_failover: true
   - {{name: others, selector: {{scheduler: kubernetes}}, schedule: {{every: 1h, start_after: 1h}}}}
 """
-OWNERS = "trainjobs,leaderworkersets,pytorchjobs,jobsets,cronjobs,jobs"
+OWNERS = (
+    "trainjobs,leaderworkersets,pytorchjobs,jaxjobs,xgboostjobs,tfjobs,mpijobs,vcjob,jobsets,cronjobs,jobs"
+)
 
 
 class ChartSite:

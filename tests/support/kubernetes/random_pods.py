@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS_BY_NAME
 from tests.support.kubernetes.controllers import manifests
 from tests.support.kubernetes.controllers.objects import add_metadata
 
@@ -12,6 +13,9 @@ _OWNERS = [
     *[("batch/v1", "Job"), ("kubeflow.org/v1", "PyTorchJob")] * 4,
     *[("apps/v1", "StatefulSet")] * 2,
     ("batch.volcano.sh/v1alpha1", "Job"),
+    ("kubeflow.org/v2beta1", "MPIJob"),
+    ("kubeflow.org/v1", "MPIJob"),
+    ("kubeflow.org/v1", "TFJob"),
 ]
 _LABELS = [
     *[{"leaderworkerset.sigs.k8s.io/name": "a"}] * 3,
@@ -70,7 +74,7 @@ def random_workload(seed: int) -> dict[str, Any]:
     is_on_template = draw.random() < 0.3
     if is_on_template:
         add_metadata(template, "annotations", asks)
-    kind = draw.choice(["job", "job", "jobset", "trainjob", "pytorchjob", "leaderworkerset"])
+    kind = draw.choice(["job", "job", "jobset", *map(str.lower, OWNERS_BY_NAME)])
     if kind != "job":
         workload = getattr(manifests, kind)("job", "", template, 2)[-1]
     spec = workload["spec"]
@@ -81,6 +85,21 @@ def random_workload(seed: int) -> dict[str, Any]:
         spec |= {"annotations": {"a": "b"}, "runtimePatches": [{"manager": "example.org/a"}]}
     if not is_on_template:
         add_metadata(workload, "annotations", asks)
+    return workload
+
+
+def random_workload_with_roles(seed: int) -> dict[str, Any]:
+    """Return one of Kubeflow's. Many allow no retries."""
+    draw = Random(seed)  # noqa: S311
+    kind = draw.choice([owner for owner in OWNERS_BY_NAME.values() if owner.api.startswith("kubeflow.org/")])
+    template = random_job(seed)["spec"]["template"]
+    template.get("metadata", {}).get("annotations", {}).pop("cw-snapshot/added-failure-policy", None)
+    workload = getattr(manifests, kind.name.lower())("job", "", template, 2)[-1]
+    for role in workload["spec"][kind.roles.field].values():
+        del role["restartPolicy"]
+        role |= draw.choice([{}, *({"restartPolicy": name} for name in ("Never", "OnFailure", "ExitCode"))])
+    limits = ({"runPolicy": {"backoffLimit": limit}} for limit in (0, 0, 2))
+    workload["spec"] |= draw.choice([{}, {"elasticPolicy": {}}, *limits])
     return workload
 
 

@@ -9,16 +9,11 @@ from itertools import count
 from typing import Any
 
 from cw_snapshot.coordinator.kubernetes.admission import webhook
-from tests.support.kubernetes.controllers import jobset, kinds, leaderworkerset, pytorchjob, trainjob
-from tests.support.kubernetes.controllers.objects import add_metadata, child_of
+from tests.support.kubernetes.controllers import kinds, leaderworkerset
+from tests.support.kubernetes.controllers.objects import add_metadata, child_of, digest
+from tests.support.kubernetes.controllers.reconcilers import RECONCILERS
 from tests.support.kubernetes.table_api import INDEX, TableApi, apply_patch
 
-_CONTROLLERS = {
-    "JobSet": jobset,
-    "TrainJob": trainjob,
-    "PyTorchJob": pytorchjob,
-    "LeaderWorkerSet": leaderworkerset,
-}
 _UIDS = count()
 
 
@@ -43,7 +38,8 @@ def _with_defaults(value: Any, defaults: Any) -> Any:
 class TableControllers:
     """Has the methods of `WatchingClient` that a new workload needs."""
 
-    def __init__(self, api: TableApi, created: str) -> None:
+    def __init__(self, api: TableApi, created: str, *, ignores_disruptions: bool = False) -> None:
+        self._ignores_disruptions = ignores_disruptions
         self._api = api
         self._created = created
         self.made: list[Any] = []
@@ -54,20 +50,22 @@ class TableControllers:
             self.create(manifest)
         for _ in range(3):  # the workers of a LeaderWorkerSet follow their leader
             for made in self.made:
-                if made["kind"] in _CONTROLLERS:
-                    _CONTROLLERS[made["kind"]].reconcile(self, made)
+                if kinds.kind_of(made) in RECONCILERS:
+                    RECONCILERS[kinds.kind_of(made)](self, made)
         pods = (made for made in self.made if made["kind"] == "Pod")
         return sorted(pods, key=lambda pod: pod["metadata"]["name"])
 
     def create(self, manifest: Any) -> None:
-        kind = manifest["kind"]
+        kind = kinds.kind_of(manifest)
+        if "spec" not in manifest:  # a ConfigMap or a Secret
+            return
         manifest = manifest | {"spec": _with_defaults(manifest["spec"], kinds.DEFAULTS.get(kind, {}))}
         if kind == "Pod":
             manifest = admitted(manifest, path="/")
-        elif kind == "Job" or kind in _CONTROLLERS:
-            manifest = admitted(manifest)
+        elif kind in ("Job", "StatefulSet", *RECONCILERS):
+            manifest = admitted(admitted(manifest, path="/") if self._ignores_disruptions else manifest)
         metadata = manifest["metadata"] | {"uid": f"uid-{next(_UIDS)}", "creationTimestamp": self._created}
-        made = self._api.add(manifest["apiVersion"], kind, spec=manifest["spec"], **metadata)
+        made = self._api.add(manifest["apiVersion"], manifest["kind"], spec=manifest["spec"], **metadata)
         made["status"] = {"phase": "Running"} if kind == "Pod" else {}
         self.made.append(made)
         if kind == "Pod":
@@ -82,8 +80,12 @@ class TableControllers:
             pod = child_of(owner, "Pod", f"{owner['metadata']['name']}-{index}", spec["template"])
             if owner["kind"] == "Job":
                 add_metadata(pod, "annotations", {INDEX: index})
-            else:
+            elif f"{leaderworkerset.PREFIX}name" in pod["metadata"]["labels"]:
                 leaderworkerset.admit(pod)
+            else:
+                revision = digest(json.dumps(spec["template"]))
+                labels = {"apps.kubernetes.io/pod-index": index, "controller-revision-hash": revision}
+                add_metadata(pod, "labels", labels)
             self.create(pod)
 
     def children(self, owner: Any, kind: str) -> dict[str, Any]:
@@ -91,11 +93,12 @@ class TableControllers:
             made["metadata"]["name"]: made
             for made in self.made
             for reference in made["metadata"].get("ownerReferences", ())
-            if (made["kind"], reference["uid"]) == (kind, owner["metadata"]["uid"])
+            if (kinds.kind_of(made), reference["uid"]) == (kind, owner["metadata"]["uid"])
         }
 
     def named(self, kind: str, _namespace: str, name: str) -> Any:
-        return next(made for made in self.made if (made["kind"], made["metadata"]["name"]) == (kind, name))
+        namesakes = (made for made in self.made if made["metadata"]["name"] == name)
+        return next(made for made in namesakes if kinds.kind_of(made) == kind)
 
     def delete_all(self) -> None:
         for made in self.made:

@@ -42,9 +42,8 @@ class TwoPodRun:
         order = self.control.start(self.asking[name], self.now - self.since.setdefault(name, self.now))
         self.lines[name] = order.line
         if order.record and order.answer != "wait":
-            self.asking[name] = AskingPod(
-                "team", name, (), order.record.run.name, order.record.job, order.rank, attempt=order.attempt
-            )
+            joined = (order.record.run.name, order.record.job, order.rank)
+            self.asking[name] = AskingPod("team", self.asking[name].name, (), *joined, attempt=order.attempt)
         if order.answer == "run":
             del self.since[name]
         return order.answer

@@ -8,6 +8,7 @@ from dataclasses import fields
 import yaml
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.kubernetes.owners import chart_template
 from tests.support.kubernetes.chart import DEPLOY
 
 
@@ -16,6 +17,12 @@ def test_the_policy_for_gpus_differs_only_in_that() -> None:
     for policy in plain["policies"]:
         policy["gpu"] = True
     assert yaml.safe_load((DEPLOY / "policies/gpu.yaml").read_text()) == plain
+
+
+def test_the_chart_has_the_table_of_owners() -> None:
+    assert (DEPLOY / "templates/_owners.tpl").read_text() == chart_template(), (
+        "run scripts/generate-reference"
+    )
 
 
 def test_the_chart_knows_every_setting() -> None:

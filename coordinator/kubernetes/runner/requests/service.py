@@ -19,9 +19,9 @@ from cw_snapshot.coordinator.kubernetes.runner.requests.queue import (
     RequestQueue,
 )
 from cw_snapshot.coordinator.kubernetes.runner.requests.watch import WorkloadWatch
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS
 from cw_snapshot.coordinator.records.store.interface import ClusterStore
 from cw_snapshot.coordinator.schedulers.kubernetes.events import (
-    WORKLOAD_APIS,
     EventReason,
     EventSubject,
     post_once,
@@ -44,11 +44,11 @@ class RequestService:
         self._watches = [
             WorkloadWatch(
                 self._api,
-                f"/apis/{api}/{kind.lower()}s",
-                partial(self._note_workload, kind),
-                partial(self._note_gone, kind),
+                owner.path(),
+                partial(self._note_workload, owner.name),
+                partial(self._note_gone, owner.name),
             )
-            for kind, api in WORKLOAD_APIS.items()
+            for owner in OWNERS
         ]
         self.working: dict[EventSubject, Future[None]] = {}
 

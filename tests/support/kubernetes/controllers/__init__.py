@@ -1,4 +1,5 @@
-"""Stand-ins for the controllers of JobSet, PyTorchJob, TrainJob and LeaderWorkerSet.
+"""Stand-ins for the controllers of JobSet, TrainJob, LeaderWorkerSet, MPIJob, Volcano's Job, and the kinds of
+Kubeflow's training operator.
 
 Neither Debian nor conda-forge has the real ones. Each module names the release that it follows, and what it
 leaves out. None validates its objects or records Events.

@@ -7,22 +7,17 @@ import sys
 from copy import deepcopy
 from pathlib import Path
 
-from tests.support.kubernetes.controllers import READY, jobset, leaderworkerset, pytorchjob, trainjob, webhook
+from tests.support.kubernetes.controllers import READY, webhook
 from tests.support.kubernetes.controllers.client import ControllerRequestError, WatchingClient
 from tests.support.kubernetes.controllers.objects import is_terminating
+from tests.support.kubernetes.controllers.reconcilers import RECONCILERS
 
 _LOG = logging.getLogger(__name__)
-_CONTROLLERS = {
-    "TrainJob": trainjob.reconcile,
-    "JobSet": jobset.reconcile,
-    "PyTorchJob": pytorchjob.reconcile,
-    "LeaderWorkerSet": leaderworkerset.reconcile,
-}
 
 
 def _reconcile_all(client: WatchingClient) -> None:
     """Give each object to its controller, and store the status that this leaves in it."""
-    for kind, reconcile in _CONTROLLERS.items():
+    for kind, reconcile in RECONCILERS.items():
         for stored in client.every(kind):
             if is_terminating(stored):
                 continue

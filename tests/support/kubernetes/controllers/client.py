@@ -15,7 +15,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from tests.support.kubernetes.cluster import API_ADDRESS
-from tests.support.kubernetes.controllers.kinds import API_VERSIONS, plural
+from tests.support.kubernetes.controllers.kinds import API_VERSIONS, kind_field, kind_of, plural
 from tests.support.kubernetes.controllers.objects import is_terminating
 
 _LOG = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ class WatchingClient:
         if change == "LISTED":
             self._by_kind_and_uid[kind] = {}
             for item in content:
-                self._remember({"apiVersion": API_VERSIONS[kind], "kind": kind, **item})
+                self._remember({"apiVersion": API_VERSIONS[kind], "kind": kind_field(kind), **item})
         elif change == "DELETED":
             self._by_kind_and_uid[kind].pop(content["metadata"]["uid"], None)
         else:
@@ -100,7 +100,7 @@ class WatchingClient:
 
     def _remember(self, item: Any) -> None:
         """Keep the newer version of a watched object, since the answer to a write overtakes the watch."""
-        known = self._by_kind_and_uid.get(item["kind"])
+        known = self._by_kind_and_uid.get(kind_of(item))
         if known is not None:
             uid = item["metadata"]["uid"]
             versions = (item, known.get(uid, item))

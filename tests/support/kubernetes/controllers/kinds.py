@@ -4,9 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
+REPLICA_SPECS = {
+    "PyTorchJob": "pytorchReplicaSpecs",
+    "PaddleJob": "paddleReplicaSpecs",
+    "JAXJob": "jaxReplicaSpecs",
+    "XGBoostJob": "xgbReplicaSpecs",
+    "TFJob": "tfReplicaSpecs",
+}
+"""The kinds of Kubeflow's training operator, and the fields with their roles."""
 CUSTOM = {
     "JobSet": "jobset.x-k8s.io/v1alpha2",
-    "PyTorchJob": "kubeflow.org/v1",
+    **dict.fromkeys(REPLICA_SPECS, "kubeflow.org/v1"),
+    "MPIJob": "kubeflow.org/v2beta1",
+    "VolcanoJob": "batch.volcano.sh/v1alpha1",
     "TrainJob": "trainer.kubeflow.org/v1alpha1",
     "TrainingRuntime": "trainer.kubeflow.org/v1alpha1",
     "ClusterTrainingRuntime": "trainer.kubeflow.org/v1alpha1",
@@ -31,8 +41,17 @@ DEFAULTS = {
 """What a real cluster fills into a stored spec, by a schema or a webhook."""
 
 
+def kind_field(kind: str) -> str:
+    """Volcano's kind is `Job`, like that of Kubernetes. Here it has a name of its own."""
+    return kind.removeprefix("Volcano")
+
+
+def kind_of(api_object: Any) -> str:
+    return "VolcanoJob" if api_object["apiVersion"] == CUSTOM["VolcanoJob"] else str(api_object["kind"])
+
+
 def plural(kind: str) -> str:
-    return f"{kind.lower()}s"
+    return f"{kind_field(kind).lower()}s"
 
 
 def _schema(defaults: Any) -> dict[str, Any]:
@@ -47,6 +66,7 @@ def _schema(defaults: Any) -> dict[str, Any]:
 
 def definition(kind: str) -> dict[str, Any]:
     group, version = CUSTOM[kind].split("/")
+    short_names = ["vcjob"] if kind == "VolcanoJob" else []
     served = {
         "name": version,
         "served": True,
@@ -61,7 +81,7 @@ def definition(kind: str) -> dict[str, Any]:
         "spec": {
             "group": group,
             "scope": "Cluster" if kind.startswith("Cluster") else "Namespaced",
-            "names": {"kind": kind, "plural": plural(kind)},
+            "names": {"kind": kind_field(kind), "plural": plural(kind), "shortNames": short_names},
             "versions": [served],
         },
     }

@@ -7,9 +7,12 @@ training, unless another has the name that the kind requires. The template's res
 from __future__ import annotations
 
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
-from tests.support.kubernetes.controllers.objects import manifest
+from tests.support.kubernetes.controllers.kinds import REPLICA_SPECS
+from tests.support.kubernetes.controllers.objects import add_metadata, manifest
+from tests.support.kubernetes.controllers.training_operator import CONTAINERS
 from tests.support.kubernetes.controllers.trainjob import STEP_LABEL
 
 
@@ -37,14 +40,67 @@ def jobset(name: str, namespace: str, pod_template: dict[str, Any], pods: int) -
     return [manifest("JobSet", name, namespace, {"replicatedJobs": [workers]})]
 
 
-def pytorchjob(name: str, namespace: str, pod_template: dict[str, Any], pods: int) -> list[dict[str, Any]]:
-    """A PyTorchJob of a Master and `pods` - 1 Workers, with OnFailure and no backoffLimit."""
+def _of_training_operator(
+    kind: str,
+    first_role: str,
+    policy: str,
+    name: str,
+    namespace: str,
+    pod_template: dict[str, Any],
+    pods: int,
+) -> list[dict[str, Any]]:
+    """One pod in `first_role` and the others as Workers, with a restartPolicy and no backoffLimit."""
+    sizes = {first_role: 1, "Worker": pods - (first_role != "Worker")}
     roles = {
-        role: {"replicas": size, "restartPolicy": "OnFailure", "template": _adapted(pod_template, "pytorch")}
-        for role, size in (("Master", 1), ("Worker", pods - 1))
+        role: {
+            "replicas": size,
+            "restartPolicy": policy,
+            "template": _adapted(pod_template, CONTAINERS[kind]),
+        }
+        for role, size in sizes.items()
         if size
     }
-    return [manifest("PyTorchJob", name, namespace, {"pytorchReplicaSpecs": roles})]
+    dynamic = {"enableDynamicWorker": True} if kind == "TFJob" else {}  # or an eviction fails it
+    return [manifest(kind, name, namespace, {REPLICA_SPECS[kind]: roles} | dynamic)]
+
+
+pytorchjob = partial(_of_training_operator, "PyTorchJob", "Master", "OnFailure")
+paddlejob = partial(_of_training_operator, "PaddleJob", "Master", "OnFailure")
+jaxjob = partial(_of_training_operator, "JAXJob", "Worker", "OnFailure")
+xgboostjob = partial(_of_training_operator, "XGBoostJob", "Master", "ExitCode")
+tfjob = partial(_of_training_operator, "TFJob", "Worker", "OnFailure")
+
+
+def mpijob(name: str, namespace: str, pod_template: dict[str, Any], pods: int) -> list[dict[str, Any]]:
+    """An MPIJob of a Launcher and `pods` - 1 Workers, with OnFailure. Both have the template's command."""
+    roles = {
+        role: {"replicas": size, "restartPolicy": "OnFailure", "template": _adapted(pod_template)}
+        for role, size in (("Launcher", 1), ("Worker", pods - 1))
+        if size
+    }
+    return [manifest("MPIJob", name, namespace, {"mpiReplicaSpecs": roles})]
+
+
+def volcanojob(name: str, namespace: str, pod_template: dict[str, Any], pods: int) -> list[dict[str, Any]]:
+    """A Volcano Job of a master and `pods` - 1 workers, with OnFailure. It completes with its master."""
+    tasks = [
+        {"name": task, "replicas": size, "template": _adapted(pod_template)}
+        for task, size in (("master", 1), ("worker", pods - 1))
+        if size
+    ]
+    for task in tasks:
+        task["template"]["spec"]["restartPolicy"] = "OnFailure"
+    tasks[0]["policies"] = [{"event": "TaskCompleted", "action": "CompleteJob"}]
+    return [manifest("VolcanoJob", name, namespace, {"plugins": {"svc": [], "env": []}, "tasks": tasks})]
+
+
+def statefulset(name: str, namespace: str, pod_template: dict[str, Any], pods: int) -> list[dict[str, Any]]:
+    """A StatefulSet that asks for protection, unless its template opts out. It never finishes."""
+    template = _adapted(pod_template)
+    own = template.get("metadata", {}).get("labels", {})
+    add_metadata(template, "labels", {"cw-snapshot/protect": "true", "app": name} | own)
+    spec = {"replicas": pods, "serviceName": name, "selector": {"matchLabels": {"app": name}}}
+    return [manifest("StatefulSet", name, namespace, spec | {"template": template})]
 
 
 def trainjob(name: str, namespace: str, pod_template: dict[str, Any], pods: int) -> list[dict[str, Any]]:
@@ -77,7 +133,7 @@ def suspension(kind: str, suspended: bool) -> dict[str, Any]:
 
     :raises ValueError: the kind has no such field, like LeaderWorkerSet, whose pods Kueue deletes.
     """
-    if kind.lower() == "pytorchjob":
+    if kind.lower() in map(str.lower, [*REPLICA_SPECS, "MPIJob"]):
         return {"spec": {"runPolicy": {"suspend": suspended}}}
     if kind.lower() in ("job", "jobset", "trainjob"):
         return {"spec": {"suspend": suspended}}

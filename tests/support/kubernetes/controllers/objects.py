@@ -7,12 +7,13 @@ import time
 from copy import deepcopy
 from typing import Any
 
-from tests.support.kubernetes.controllers.kinds import API_VERSIONS
+from tests.support.kubernetes.controllers.kinds import API_VERSIONS, kind_field
 
 
 def manifest(kind: str, name: str, namespace: str, spec: Any) -> dict[str, Any]:
     metadata = {"name": name, "namespace": namespace}
-    return {"apiVersion": API_VERSIONS[kind], "kind": kind, "metadata": metadata, "spec": deepcopy(spec)}
+    names = {"apiVersion": API_VERSIONS[kind], "kind": kind_field(kind)}
+    return names | {"metadata": metadata, "spec": deepcopy(spec)}
 
 
 def child_of(owner: Any, kind: str, name: str, template: Any) -> dict[str, Any]:

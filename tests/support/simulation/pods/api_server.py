@@ -17,6 +17,7 @@ from itertools import count
 from typing import Any
 
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS
 from tests.support.kubernetes.selectors import meets
 from tests.support.simulation.network import network
 from tests.support.simulation.scheduler import EPOCH, Machine, scheduler
@@ -24,6 +25,7 @@ from tests.support.simulation.store import store
 from tests.support.simulation.twins.requests import request_faults
 
 _KINDS = ("namespaces", "nodes", "pods", "jobs", "events", "configmaps", "leases", "csinodes")
+_WATCHED = {owner.path() for owner in OWNERS}
 _RETRY = 1.0
 _FAILURE = (HTTPStatus.INTERNAL_SERVER_ERROR, {"kind": "Status", "message": "request timed out"})
 _KEY = "cw-snapshot/key"
@@ -74,7 +76,7 @@ class MemoryApiServer:
     def serve(self, method: str, path: str, query: Mapping[str, str], body: Any) -> tuple[HTTPStatus, Any]:
         if path.endswith("/selfsubjectaccessreviews"):
             return HTTPStatus.CREATED, {"status": {"allowed": True}}
-        if path.rpartition("/")[2] in _KINDS and path != "/apis/batch/v1/jobs":  # that list would be watched
+        if path.rpartition("/")[2] in _KINDS and path not in _WATCHED:
             return self._serve_list(method, path, query, body)
         is_eviction = path.endswith("/eviction")
         list_path, _, name = path.removesuffix("/eviction").rpartition("/")

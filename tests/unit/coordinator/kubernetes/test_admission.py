@@ -134,9 +134,8 @@ def test_a_pytorch_job(table, masters, most):
 def test_jobs_that_cannot_be_protected(table):
     ray = table.add("ray.io/v1", "RayJob", "ray", {})
     assert member(table, table.job(1, owner=ray)).reason.code == "other-owner"
-    assert (
-        member(table, table.add("batch.volcano.sh/v1alpha1", "Job", "llama", {})).reason.code == "other-owner"
-    )
+    for api, kind in (("kubeflow.org/v1", "MPIJob"), ("apps/v1", "StatefulSet")):
+        assert member(table, table.add(api, kind, "llama", {})).reason.code == "other-owner"
     assert member(table, table.job(2, completionMode="NonIndexed")).reason.code == "no-ranks"
     assert member(table, table.job(5000)).reason.code == "too-many"
     assert member(table, None).reason.code == "no-owner"

@@ -6,8 +6,10 @@ from copy import deepcopy
 
 import pytest
 
-from cw_snapshot.coordinator.kubernetes.admission import failure_policy, retries, wrapping
+from cw_snapshot.coordinator.kubernetes.admission import failure_policy, operator_retries, retries, wrapping
+from cw_snapshot.coordinator.records.kubernetes.owners import owner_kind_of, roles_of
 from tests.support.kubernetes import table_controllers
+from tests.support.kubernetes.random_pods import random_workload_with_roles
 from tests.support.kubernetes.table_api import TEMPLATE, TableApi, apply_patch
 
 NEVER = {"spec": TEMPLATE["spec"] | {"restartPolicy": "Never"}}
@@ -78,6 +80,35 @@ def test_a_job_that_must_resume_fails_with_its_first_refused_pod(spec, actions, 
     if mark:
         assert rules[-1]["onExitCodes"] == {"containerName": "main", "operator": "In", "values": [3]}
         assert changed["podReplacementPolicy"] == "Failed"
+
+
+def test_a_job_whose_first_restart_would_fail_it_gets_never_and_keeps_that():
+    job = TableApi().job(1, template={"spec": NEVER["spec"] | {"restartPolicy": "OnFailure"}}, backoffLimit=0)
+    changed = admitted(job)
+    assert changed == admitted(TableApi().job(1, template=NEVER, backoffLimit=0)) != job
+    applied_again = deepcopy(changed)
+    applied_again["spec"]["template"]["spec"]["restartPolicy"] = "OnFailure"
+    assert admitted(applied_again, is_new=False) == changed
+
+
+def test_kubeflows_roles_without_retries_are_marked_and_then_outlive_an_eviction():
+    changed_kinds = set()
+    for seed in range(300):
+        workload = random_workload_with_roles(seed)
+        kind = owner_kind_of(workload)
+        changed = admitted(workload)
+        assert admitted(workload, is_new=False) == workload
+        assert admitted(changed, is_new=False) == changed
+        if changed == workload:
+            continue
+        changed_kinds.add(kind.name)
+        assert operator_retries.of_owner(kind, workload, "launcher")
+        # An XGBoostJob's role with `OnFailure` has retries, and stays as it is.
+        assert kind.name == "XGBoostJob" or not operator_retries.of_owner(kind, changed, "launcher")
+        for name, role in roles_of(changed, kind.roles).items():
+            is_marked = wrapping.ADDED_POLICY in wrapping.annotations_of(role["template"])
+            assert is_marked or role == roles_of(workload, kind.roles)[name]
+    assert changed_kinds == {"PyTorchJob", "PaddleJob", "JAXJob", "XGBoostJob", "MPIJob"}
 
 
 def test_the_job_of_a_launcher_is_left_alone():

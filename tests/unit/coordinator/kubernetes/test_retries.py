@@ -5,12 +5,16 @@ from __future__ import annotations
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.kubernetes.admission import retries
+from cw_snapshot.coordinator.kubernetes.admission import operator_retries, retries
 from cw_snapshot.coordinator.kubernetes.driver.run_control import AskingPod, PodRunControl
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS_BY_NAME, VOLCANO_JOB
 from tests.support.kubernetes.table_api import TableApi
 
-POD = {"metadata": {"labels": {"jobset.sigs.k8s.io/replicatedjob-name": "workers"}}}
+POD = {
+    "metadata": {"labels": {"jobset.sigs.k8s.io/replicatedjob-name": "workers"}},
+    "spec": {"containers": [{"name": "proxy"}, {"name": "train"}], "initContainers": [{"name": "fetch"}]},
+}
 DISRUPTED = {"onPodConditions": [{"type": "DisruptionTarget"}]}
 
 
@@ -19,13 +23,15 @@ def job(limit, *rules, failed=0, **spec):
     return {"spec": spec, "status": {"failed": failed}}
 
 
-def on_exit(action, operator, *values):
-    return {"action": action, "onExitCodes": {"operator": operator, "values": values}}
+def on_exit(action, operator, *values, **more):
+    return {"action": action, "onExitCodes": {"operator": operator, "values": values} | more}
 
 
 def word(no_retry):
     if no_retry and no_retry.is_only_at_reboot:
         return "not at a reboot"
+    if no_retry and no_retry.is_uncertain:
+        return "unknown"
     return "replaced" if no_retry is None else "used up" if no_retry.is_used_up else "never"
 
 
@@ -43,6 +49,20 @@ def word(no_retry):
         (job(0, on_exit("Ignore", "In", 42)), "never"),
         (job(6, on_exit("FailJob", "NotIn", 42)), "never"),
         (job(6, {"action": "Ignore", **DISRUPTED}, on_exit("FailJob", "NotIn", 42)), "not at a reboot"),
+        (job(6, on_exit("FailJob", "NotIn", 0, containerName="fetch")), "replaced"),
+        (job(0, on_exit("Ignore", "In", 143, 255, containerName="fetch")), "never"),
+        (job(0, on_exit("Ignore", "In", 143, 255, containerName="train")), "replaced"),
+        (job(0, on_exit("Ignore", "In", 143, 255, containerName="proxy")), "never"),
+        (job(6, on_exit("FailJob", "In", 137, containerName="proxy")), "unknown"),
+        (job(6, on_exit("FailJob", "In", 42, containerName="proxy")), "replaced"),
+        (job(6, on_exit("FailJob", "In", 42, signal="TERM")), "unknown"),
+        (job(6, on_exit("Ignore", "Above", 42)), "unknown"),
+        (job(6, {"action": "Ignore", "onNodes": [], **DISRUPTED}), "unknown"),
+        (
+            job(6, {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "reason": "A"}]}),
+            "unknown",
+        ),
+        (job(6, on_exit("Ignore", "In", 143, 255), {"action": "FailJob", "onNodes": []}), "replaced"),
         (job(2**31 - 1, backoffLimitPerIndex=0), "never"),
         (job(2**31 - 1, backoffLimitPerIndex=1, failed=5), "replaced"),
     ],
@@ -114,18 +134,92 @@ def test_a_job_set_may_make_up_for_its_jobs(policy, restarts, expected):
 
 
 @pytest.mark.parametrize(
-    ("restart_policy", "limit", "expected"),
+    ("rule", "expected"),
     [
-        ("OnFailure", None, "replaced"),
-        ("ExitCode", 1, "replaced"),
-        ("Never", 6, "never"),
-        ("Always", 0, "never"),
+        ({"onJobFailureMessagePatterns": ["exit code 42"]}, "replaced"),
+        ({"onJobFailureMessagePatterns": [".*exit code (42|43).*", "^Job"]}, "replaced"),
+        ({"onJobFailureMessagePatterns": [".*has condition .*Target.*index 1$"]}, "never"),
+        (
+            {"onJobFailureMessagePatterns": ["Target"], "onJobFailureReasons": ["DeadlineExceeded"]},
+            "replaced",
+        ),
+        ({"onJobFailureMessagePatterns": ["Container train .* code 255"]}, "not at a reboot"),
+        *(
+            ({"onJobFailureMessagePatterns": [pattern]}, "unknown")
+            for pattern in ("(.|.)*x", ".*.*.*.*.*x", "(.?){99}x", "[[:alpha:]]", "(?=Pod)", "(", "+")
+        ),
+        ({"onJobFailureMessagePatterns": ["x"] * 21}, "unknown"),
+        ({"onNodes": ["a"]}, "unknown"),
+        ({"action": "Hibernate"}, "unknown"),
     ],
 )
-def test_a_pytorch_job(restart_policy, limit, expected):
-    roles = {"Master": {}, "Worker": {"restartPolicy": restart_policy}}
-    owner = {"spec": {"pytorchReplicaSpecs": roles, "runPolicy": {"backoffLimit": limit}}}
-    assert word(retries.of_pytorch_job(owner)) == expected
+def test_a_job_sets_rule_is_read_whole(rule, expected):
+    job_set = {"spec": {"failurePolicy": {"maxRestarts": 5, "rules": [{"action": "FailJobSet"} | rule]}}}
+    failing = job(0, on_exit("FailJob", "In", 42, 255), {"action": "FailJob", **DISRUPTED})
+    no_retry = retries.of_job_set(job_set, failing, POD, 1)
+    assert word(no_retry) == expected
+    if expected == "unknown":  # it is saved all the same
+        assert (no_retry.reason.code, retries.why_left_alone(no_retry, job_set)) == ("unknown-rule", None)
+
+
+def test_the_restarts_of_single_jobs_count_for_their_job_set():
+    status = {"restartsCountTowardsMax": 1, "replicatedJobsStatus": [{"jobRestartsCountTowardsMax": [0, 2]}]}
+    job_set = {"spec": {"failurePolicy": {"maxRestarts": 3}}, "status": status}
+    assert word(retries.of_job_set(job_set, job(0), POD, 1)) == "used up"
+
+
+@pytest.mark.parametrize(
+    ("kind", "restart_policy", "spec", "expected"),
+    [
+        ("PyTorchJob", "", {}, "replaced"),
+        ("PyTorchJob", "ExitCode", {"runPolicy": {"backoffLimit": 1}}, "replaced"),
+        ("PyTorchJob", "Never", {"runPolicy": {"backoffLimit": 6}}, "never"),
+        ("PyTorchJob", "Always", {"runPolicy": {"backoffLimit": 0}}, "never"),
+        ("PaddleJob", "", {}, "replaced"),
+        ("JAXJob", "", {}, "never"),
+        ("XGBoostJob", "OnFailure", {}, "never"),
+        ("XGBoostJob", "ExitCode", {}, "replaced"),
+        ("TFJob", "ExitCode", {}, "never"),
+        ("TFJob", "OnFailure", {"enableDynamicWorker": True}, "replaced"),
+        ("MPIJob", "OnFailure", {}, "replaced"),
+        ("MPIJob", "", {}, "not at a reboot"),
+    ],
+)
+def test_kubeflows_kinds(kind, restart_policy, spec, expected):
+    row = OWNERS_BY_NAME[kind]
+    roles = {"Worker": {"restartPolicy": restart_policy} if restart_policy else {}}
+    assert (
+        word(operator_retries.of_owner(row, {"spec": {row.roles.field: roles} | spec}, "worker")) == expected
+    )
+
+
+@pytest.mark.parametrize(
+    ("of_task", "of_job", "restart_policy", "used", "expected"),
+    [
+        ([], [], "OnFailure", 9, "replaced"),
+        ([], [], "Never", 0, "not at a reboot"),
+        ([], [{"events": ["PodFailed"], "action": "RestartJob"}], "Never", 1, "replaced"),
+        ([], [{"event": "PodEvicted", "action": "RestartJob"}], "OnFailure", 2, "used up"),
+        ([], [{"event": "PodEvicted", "action": "RestartPod"}], "OnFailure", 1, "used up"),
+        ([], [{"event": "*", "action": "TerminateJob"}], "OnFailure", 0, "never"),
+        ([], [{"exitCode": 143, "action": "AbortJob"}], "OnFailure", 0, "never"),
+        ([], [{"exitCode": 3, "action": "AbortJob"}], "OnFailure", 0, "replaced"),
+        (
+            [{"event": "*", "action": "RestartJob"}],
+            [{"event": "*", "action": "AbortJob"}],
+            "Never",
+            0,
+            "replaced",
+        ),
+        ([{"event": "PodEvicted", "action": "AbortJob", "timeout": "10m"}], [], "OnFailure", 0, "unknown"),
+        ([{"event": "PodEvicted", "action": "RestartJob", "onNodes": []}], [], "OnFailure", 0, "unknown"),
+    ],
+)
+def test_a_volcano_job(of_task, of_job, restart_policy, used, expected):
+    template = {"spec": {"restartPolicy": restart_policy}}
+    task = {"name": "worker", "replicas": 2, "policies": of_task, "template": template}
+    owner = {"spec": {"tasks": [task], "policies": of_job}, "status": {"retryCount": used}}
+    assert word(operator_retries.of_owner(VOLCANO_JOB, owner, "worker")) == expected
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 from cw_snapshot.coordinator.kubernetes.admission.annotations import job_templates, pod_templates
 from cw_snapshot.coordinator.kubernetes.admission.runs import member_of
 from cw_snapshot.coordinator.kubernetes.driver.run_control import AskingPod
-from cw_snapshot.coordinator.schedulers.kubernetes.events import WORKLOAD_APIS
+from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS_BY_NAME
 from tests.support.kubernetes.controllers import manifests
 from tests.support.kubernetes.controllers.objects import add_metadata
 from tests.support.kubernetes.leader import Leader
@@ -20,7 +20,7 @@ from tests.support.kubernetes.two_pod_run import run
 __all__ = ["run"]  # fixtures
 
 FROM = "cw-snapshot/from"
-each_kind = pytest.mark.parametrize("kind", WORKLOAD_APIS)
+each_kind = pytest.mark.parametrize("kind", OWNERS_BY_NAME)
 
 
 def written(kind, name, source="", rate=1):
@@ -74,7 +74,7 @@ def test_a_request_takes_it_and_names_the_annotation_that_resumes_it(run, tmp_pa
     assert "has 1 snapshot" in leader.ask("list", workload)
     assert "pinned" in leader.ask("pin", workload)
     (source,) = re.findall(f"`{FROM}: (.*)`", leader.ask("show", workload))
-    assert {event["involvedObject"]["kind"] for event in run.api.events} == {kind}
+    assert {event["involvedObject"]["kind"] for event in run.api.events} == {workload["kind"]}
     controllers.delete_all()
     assert first_answer(site, written(kind, "second", source)) == "resume"
 
@@ -105,7 +105,7 @@ def test_with_another_command_it_fails(run, tmp_path, kind):
 
 @pytest.mark.parametrize(
     ("kind", "templates"),
-    [("JobSet", job_templates), *((kind, pod_templates) for kind in WORKLOAD_APIS if kind != "TrainJob")],
+    [("JobSet", job_templates), *((kind, pod_templates) for kind in OWNERS_BY_NAME if kind != "TrainJob")],
 )
 def test_the_annotation_of_one_template_counts_for_all_pods(run, tmp_path, kind, templates):
     site = ended(run, tmp_path, kind)

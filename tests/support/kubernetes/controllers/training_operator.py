@@ -1,15 +1,17 @@
-"""Makes and replaces the pods of a PyTorchJob, following Kubeflow's training-operator v1.9.3.
+"""Makes and replaces the pods of a PyTorchJob and its kin, following Kubeflow's training-operator v1.9.3.
 
 The real controller may miss the last phase of a deleted pod. This sees it, which is the worse case.
 Left out: the workers' init container, which waits for DNS; other ports, deadlines, scaling down, gang
-scheduling, and all of elasticPolicy but its sizes.
+scheduling, all of elasticPolicy but its sizes, a TFJob's successPolicy, and the variables of the other kinds.
 """
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from tests.support.kubernetes.controllers.client import WatchingClient
+from tests.support.kubernetes.controllers.kinds import REPLICA_SPECS
 from tests.support.kubernetes.controllers.objects import (
     add_metadata,
     child_of,
@@ -23,6 +25,14 @@ from tests.support.kubernetes.controllers.objects import (
 
 _PREFIX = "training.kubeflow.org/"
 _PORT = 23456
+CONTAINERS = {
+    "PyTorchJob": "pytorch",
+    "PaddleJob": "paddle",
+    "JAXJob": "jax",
+    "XGBoostJob": "xgboost",
+    "TFJob": "tensorflow",
+}
+"""The name of the container whose exit code counts."""
 _CLEANED_PHASES = {
     "None": (),
     "Running": ("Pending", "Running"),
@@ -45,40 +55,49 @@ def reconcile(client: WatchingClient, job: Any) -> None:
         unwanted = pods
         _enter(job, "Failed")
     else:
-        set_condition(job, "Suspended", "PyTorchJobResumed", holds=False)
+        if "Suspended" in conditions(job) or "startTime" not in job["status"]:
+            job["status"]["startTime"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        set_condition(job, "Suspended", f"{job['kind']}Resumed", holds=False)
         _create_missing(client, job)
-        unwanted = [pod for pod in pods if pod["status"]["phase"] == "Failed" and not _is_fatal(job, pod)]
+        unwanted = [pod for pod in pods if _is_replaced(job, pod)]
         _judge(job, pods)
     for pod in unwanted:
         client.delete(pod)
 
 
+def _roles(job: Any) -> dict[str, Any]:
+    return dict(job["spec"][REPLICA_SPECS[job["kind"]]])
+
+
 def _sizes(job: Any) -> dict[str, int]:
-    return {role: spec.get("replicas", 1) for role, spec in job["spec"]["pytorchReplicaSpecs"].items()}
+    return {role: spec.get("replicas", 1) for role, spec in _roles(job).items()}
 
 
 def _leading_role(job: Any) -> str:
-    return "Master" if "Master" in _sizes(job) else "Worker"
+    return next((role for role in ("Chief", "Master") if role in _roles(job)), "Worker")
 
 
-def _role(pod: Any) -> str:
-    return str(pod["metadata"]["labels"][f"{_PREFIX}replica-type"]).title()
+def _role(job: Any, pod: Any) -> str:
+    label = pod["metadata"]["labels"][f"{_PREFIX}replica-type"]
+    return next(role for role in _roles(job) if role.lower() == label)
 
 
 def _restart_policy(job: Any, role: str) -> str:
-    return str(job["spec"]["pytorchReplicaSpecs"][role].get("restartPolicy", "OnFailure"))
+    default = "OnFailure" if job["kind"] in ("PyTorchJob", "PaddleJob") else "Never"
+    return str(_roles(job)[role].get("restartPolicy", default))
 
 
 def _enter(job: Any, state: str) -> None:
     for other in {"Running", "Restarting"} - {state}:
-        set_condition(job, other, f"PyTorchJob{state}", holds=False)
-    set_condition(job, state, f"PyTorchJob{state}")
+        set_condition(job, other, job["kind"] + state, holds=False)
+    set_condition(job, state, job["kind"] + state)
 
 
 def _is_over_limit(job: Any, pods: list[Any], limit: int) -> bool:
     """Whether backoffLimit ends the job. It counts restarts in the pods that run, and no replaced pod."""
     running = [pod for pod in pods if pod["status"]["phase"] == "Running"]
-    restarts = sum(container_restarts(pod) for pod in running if _restart_policy(job, _role(pod)) != "Never")
+    counted_pods = (pod for pod in running if _restart_policy(job, _role(job, pod)) != "Never")
+    restarts = sum(map(container_restarts, counted_pods))
     if limit > 0:
         return restarts >= limit
     counted = sum(counts["failed"] for counts in job["status"].get("replicaStatuses", {}).values())
@@ -92,20 +111,33 @@ def _counts_as(pod: Any) -> str:
     return str(pod["status"]["phase"]).lower()
 
 
+def _is_replaced(job: Any, pod: Any) -> bool:
+    policy = _restart_policy(job, _role(job, pod))
+    if pod["status"]["phase"] != "Failed" or policy == "Never":
+        return False
+    states = {status["name"]: status["state"] for status in pod["status"].get("containerStatuses", [])}
+    ending = states.get(CONTAINERS[job["kind"]], {}).get("terminated")
+    return policy != "ExitCode" or ending is None or ending["exitCode"] >= 128
+
+
 def _is_fatal(job: Any, pod: Any) -> bool:
-    policy = _restart_policy(job, _role(pod))
-    if policy == "ExitCode" and pod["status"]["phase"] == "Failed":
-        states = {status["name"]: status["state"] for status in pod["status"].get("containerStatuses", [])}
-        ending = states.get("pytorch", {}).get("terminated")
-        return ending is not None and ending["exitCode"] < 128
-    return policy == "Never" and _counts_as(pod) == "failed"
+    if _counts_as(pod) != "failed":
+        return False
+    role = _role(job, pod)
+    policy = _restart_policy(job, role)
+    if policy == "ExitCode" and pod["status"]["phase"] == "Failed" and not _is_replaced(job, pod):
+        return True
+    if job["kind"] == "TFJob":
+        is_ignored = role == "Worker" and job["spec"].get("enableDynamicWorker")
+        return not (is_ignored or _is_replaced(job, pod) or "Restarting" in conditions(job))
+    return policy != "ExitCode" if job["kind"] == "XGBoostJob" else policy == "Never"
 
 
 def _judge(job: Any, pods: list[Any]) -> None:
-    set_condition(job, "Created", "PyTorchJobCreated")
+    set_condition(job, "Created", f"{job['kind']}Created")
     counts = job["status"].setdefault("replicaStatuses", {})
     for role in _sizes(job):
-        states = [_counts_as(pod) for pod in pods if _role(pod) == role]
+        states = [_counts_as(pod) for pod in pods if _role(job, pod) == role]
         counts[role] = {state: states.count(state) for state in ("active", "succeeded", "failed")}
     leading = _leading_role(job)
     needed = 1 if "elasticPolicy" in job["spec"] else _sizes(job)[leading]
@@ -132,9 +164,9 @@ def _create_missing(client: WatchingClient, job: Any) -> None:
 
 
 def _pod(job: Any, name: str, role: str, index: int) -> Any:
-    pod = child_of(job, "Pod", name, job["spec"]["pytorchReplicaSpecs"][role]["template"])
+    pod = child_of(job, "Pod", name, _roles(job)[role]["template"])
     labels = {
-        "operator-name": "pytorchjob-controller",
+        "operator-name": f"{job['kind'].lower()}-controller",
         "job-name": job["metadata"]["name"],
         "replica-type": role.lower(),
         "replica-index": index,
@@ -144,7 +176,7 @@ def _pod(job: Any, name: str, role: str, index: int) -> Any:
     add_metadata(pod, "labels", labels, _PREFIX)
     policy = _restart_policy(job, role)
     pod["spec"]["restartPolicy"] = "Never" if policy == "ExitCode" else policy
-    for container in pod["spec"]["containers"]:
+    for container in pod["spec"]["containers"] if job["kind"] == "PyTorchJob" else ():
         container.setdefault("env", []).extend(env_entries(_variables(job, role, index)))
         if container["name"] == "pytorch":
             container.setdefault("ports", [{"name": "pytorchjob-port", "containerPort": _PORT}])
