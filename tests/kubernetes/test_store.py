@@ -77,8 +77,11 @@ def request_lost(_: Any) -> None:
 
 
 class TestKubernetes(SharedStoreContract):
-    def test_a_long_list_comes_in_pages_over_one_connection(self, store: KubernetesStore) -> None:
-        keys = {f"nodes/n{number}.json" for number in range(450)}
+    def test_a_long_list_comes_in_pages_over_one_connection(
+        self, store: KubernetesStore, monkeypatch
+    ) -> None:
+        monkeypatch.setattr(objects, "PAGE", 20)
+        keys = {f"nodes/n{number}.json" for number in range(45)}
         store.put(f"{'long/' * 100}a.json", {}, None)
         ((_, connection),) = store.api._idle
         for key in keys:
