@@ -39,7 +39,7 @@ def read_stat(pid: int) -> SimpleNamespace:
     process = _process_here(pid)
     if process is None:
         raise ProcessGoneError(pid=pid)
-    return SimpleNamespace(starttime=process.starttime, state="S", comm="simulated")
+    return SimpleNamespace(starttime=process.starttime, state="S", comm="simulated", stack_start=0)
 
 
 def kill(pid: int, number: int) -> None:
