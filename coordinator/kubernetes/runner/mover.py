@@ -33,7 +33,13 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pod_checks import (
     placement_refusals,
     pod_refusals,
 )
-from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL, has_ended, namespace_of, pod_path
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import (
+    POD_LABEL,
+    PodInfo,
+    has_ended,
+    namespace_of,
+    pod_path,
+)
 
 _TAINT_SECONDS = 900.0
 """A Job may make its next pod only after the save, and after a back-off of up to six minutes."""
@@ -98,6 +104,10 @@ class PodMover:
 
     def unrecorded_jobs(self) -> Sequence[RunningJob]:
         return self._single_pods
+
+    def first_pod(self, job: str) -> PodInfo | None:
+        run = self._runs.get(job)
+        return run.listed.first_pod if run else None
 
     def serves(self, job: ClusterJob) -> bool:
         return RUN_LABEL in job.labels

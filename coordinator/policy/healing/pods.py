@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -17,7 +18,7 @@ from cw_snapshot.coordinator.records.store.opening import kubernetes_api
 from cw_snapshot.coordinator.schedulers.kubernetes import left_nodes
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import ReleasedPod, tainted_nodes
-from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL, PodInfo
 from cw_snapshot.errors import CwError
 
 _SWEEP_INTERVAL = timedelta(seconds=10)
@@ -30,11 +31,14 @@ class PodHealing:
         self._settings = settings
         self._log = log
         self._tracker = PodTracker()
+        self.listed_pod: Callable[[str], PodInfo | None] = lambda _: None
+        """Returns the first pod of a job id if the leader has listed it anyway, which saves a request."""
         self._jobs: dict[str, RunningJob] = {}
         self._logged: set[str] = set()
 
     def annotate(self, jobs: Sequence[RunningJob]) -> list[RunningJob]:
         """Return the jobs with their pods' descriptions, by which policies select them. Blocks."""
+        jobs = [replace(job, pod=job.pod or self.listed_pod(job.id)) for job in jobs]
         jobs = self._tracker.annotate(jobs, lambda _: None)  # the runner's poll reports the errors
         self._jobs = {job.id: job for job in jobs if job.namespace}
         return jobs

@@ -133,6 +133,7 @@ def run_command(
     )
     if kubernetes_fleet:
         healing.movers.append(kubernetes_fleet.mover)
+        healer.pods.listed_pod = kubernetes_fleet.mover.first_pod
     fleets: list[SlurmFleet | KubernetesFleet] = [slurm_fleet, *filter(None, [kubernetes_fleet])]
     budgets = BudgetEnforcer(admission, fleets, lambda: election.leads, _log_event)
     store = open_shared_store(settings)

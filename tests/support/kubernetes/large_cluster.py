@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRunRecord, RunGeneration
 from cw_snapshot.coordinator.records.store.opening import kubernetes_api
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.support.kubernetes.selectors import meets
@@ -128,7 +129,8 @@ def add_jobs(server: PagingServer, settings: Settings, jobs: int, namespaces: in
         documents.change(namespace, run.name, lambda _, record=record: record)
         takes = PodJobTakes(record.job, namespace, f"{name}-0", True, "", now)
         documents.store.put(f"takes/{record.job}.json", asdict(takes), None)
-        cluster_jobs.save(ClusterJob(record.job, 0, ["n0", "n1"], [], "", owner=f"kubernetes:{namespace}"))
+        owner, first_pod = f"kubernetes:{namespace}", {POD_LABEL: takes.pod}
+        cluster_jobs.save(ClusterJob(record.job, 0, ["n0", "n1"], [], "", labels=first_pod, owner=owner))
 
 
 class CountedLeader:

@@ -7,6 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from cw_snapshot.coordinator.policy.healing.pods import PodHealing
+from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
 from cw_snapshot.coordinator.protocol import kubernetes_api
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
@@ -121,3 +123,15 @@ def test_every_job_gets_its_event_in_turn(leader_of, server):
     leader = leader_of(50)
     assert [leader.round()["POST events"] for _ in range(4)] == [20, 20, 10, 0]
     assert len({event["involvedObject"]["uid"] for event in server.lists["events"].values()}) == 50
+
+
+def test_the_healer_has_its_pods_from_the_look(leader_of, server, monkeypatch):
+    leader = leader_of(3)
+    leader.round()
+    server.lists["pods"].clear()
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "1")
+    healing = PodHealing(leader.settings, print)
+    healing.listed_pod = leader.fleet.mover.first_pod
+    jobs = healing.annotate(healable_jobs(leader.settings, {}))
+    assert [(job.pod.node, job.pod.deleted) for job in jobs] == [("n0", False)] * 3
