@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from itertools import accumulate
 from typing import TypeVar
 
 from cw_snapshot._system.build import this_build
@@ -21,6 +22,7 @@ from cw_snapshot.coordinator.protocol.messages.slurm import (
 )
 from cw_snapshot.coordinator.protocol.messages.topics import Topic
 from cw_snapshot.coordinator.records.commands import digest
+from cw_snapshot.coordinator.records.slurm.record_parts import numbers_in
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.errors import CwError
@@ -50,6 +52,35 @@ class StepSurvey:
     """What its nodes would say if the plugin had wrapped it; None unless it has left it alone."""
     unknown: set[str] = field(default_factory=set)
     """In such a survey, as `UnwrappedTasks.unknown`."""
+    members: list[StepSurvey] = field(default_factory=list)
+    """For a gang, the survey of each of its steps."""
+
+    @classmethod
+    def of_gang(cls, members: Sequence[StepSurvey]) -> StepSurvey:
+        """Return the survey of one step whose ranks are the tasks of these, in order."""
+        if len(members) == 1:
+            return members[0]
+        gang = cls(members=list(members))
+        # A member without tasks leaves a gap, so that the gang is not complete.
+        sizes = [member.tasks[0]["size"] if member.placed else 1 for member in members]
+        for member, first_rank in zip(members, accumulate(sizes, initial=0), strict=False):
+            for node, task in member.placed:
+                gang.placed.append((node, {**task, "rank": first_rank + task["rank"], "size": sum(sizes)}))
+            gang.silent += [node for node in member.silent if node not in gang.silent]
+            gang.reason = gang.reason or member.reason
+            gang.other_versions |= member.other_versions
+            gang.logs |= member.logs
+        return gang
+
+    @property
+    def singles(self) -> list[StepSurvey]:
+        return self.members or [self]
+
+    def tasks_by_node(self) -> dict[str, list[WrappedTask]]:
+        by_node: dict[str, list[WrappedTask]] = {}
+        for node, task in self.placed:
+            by_node.setdefault(node, []).append(task)
+        return by_node
 
     def add(self, node: str, answer: StepOnNode | UnwrappedTasks) -> None:
         self.placed += [(node, task) for task in answer["tasks"]]
@@ -120,24 +151,59 @@ def _ask_nodes(
         return questions, ask_each(topic, addressed_questions, ANSWER_TIME, only_reads=True)
 
 
-def connections_of_steps(
-    cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]
-) -> dict[str, set[str]]:
-    """Return the digests of each step's TCP connections, as far as its nodes answer. See `survey_steps`."""
-    connections: dict[str, set[str]] = {name: set() for name in steps}
+@dataclass(slots=True)
+class StepLinks:
+    """What a step has in common with other processes, on all its nodes (`LinksOnNode`)."""
+
+    connections: set[str] = field(default_factory=set)
+    local: dict[str, str] = field(default_factory=dict)
+    listens: bool = False
+    is_called: bool = False
+    """Whether a connection to one of its ports has just closed, as after a short HTTP call."""
+    is_refused: bool = False
+    programs: set[int] = field(default_factory=set)
+    is_whole: bool = True
+    """Whether all nodes have answered."""
+
+
+def links_of_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]) -> dict[str, StepLinks]:
+    """Return the links of each step, as far as its nodes answer. See `survey_steps`; no name is a gang's."""
     answers = _ask_nodes(slurm_messages.SLURM_CONNECTIONS, cluster, steps)[1] if steps else {}
-    for answer in answers.values():
-        if not isinstance(answer, CwError):
-            for name in answer["steps"].keys() & steps.keys():
-                connections[name].update(answer["steps"][name])
-    return connections
+    links = {}
+    for name, (_, nodes) in steps.items():
+        given = [answer for answer in map(answers.get, nodes) if answer and not isinstance(answer, CwError)]
+        on_nodes = [answer["steps"][name] for answer in given if name in answer["steps"]]
+        ports = {port for on_node in on_nodes for port in on_node["ports"]}
+        links[name] = StepLinks(
+            {connection for on_node in on_nodes for connection in on_node["connections"]},
+            {link: kind for on_node in on_nodes for link, kind in on_node["local"].items()},
+            listens=any(on_node["listens"] for on_node in on_nodes),
+            is_called=any(not ports.isdisjoint(answer["called_ports"]) for answer in given),
+            is_refused=any(on_node["is_refused"] for on_node in on_nodes),
+            programs={pid for on_node in on_nodes for pid in on_node["programs"]},
+            is_whole=len(given) == len(nodes),
+        )
+    return links
 
 
 def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]) -> dict[str, StepSurvey]:
     """Return the tasks of each step. Each node is asked once, about all its steps.
 
-    :param steps: the uid and the nodes of each step, by JOB.STEP.
+    :param steps: the uid and the nodes of each step, by JOB.STEP. That STEP may be the name of a gang.
     """
+    members = {}
+    singles: dict[str, tuple[int, Sequence[str]]] = {}
+    for name, (uid, nodes) in steps.items():
+        job, _, step = name.partition(".")
+        members[name] = [f"{job}.{number}" for number in numbers_in(step)]
+        singles |= dict.fromkeys(members[name], (uid, nodes))
+    surveys = _survey_singles(cluster, singles)
+    return {name: StepSurvey.of_gang([surveys[member] for member in members[name]]) for name in steps}
+
+
+def _survey_singles(
+    cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]
+) -> dict[str, StepSurvey]:
     questions, answers = _ask_nodes(SLURM_TASKS, cluster, steps)
     surveys = {name: StepSurvey() for name in steps}
     for node, question in questions.items():

@@ -17,6 +17,8 @@ JOB_LABEL = "slurm.job"
 STEP_LABEL = "slurm.step"
 UNCHANGED_LABEL = "slurm.unchanged"
 """The label of a Slurm step that our Slurm plugin protects, with no change to the user's script."""
+FIRST_TASK_LABEL = "slurm.first-task"
+"""The label of a tree with which a further step of a gang begins."""
 _LABELS = {
     STEP_LABEL: "SLURM_STEP_ID",
     "slurm.partition": "SLURM_JOB_PARTITION",

@@ -68,7 +68,8 @@ ROUTES: dict[str, TopicRoute] = {
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
     # Unchanged Slurm jobs
     slurm.NODE_TAKE: TopicRoute("slurm.node.regular_takes:answer"),
-    slurm.SLURM_ADOPT: TopicRoute("slurm.node.tasks:adopt"),
+    slurm.SLURM_ADOPT: TopicRoute("slurm.node.task_trees:adopt"),
+    slurm.SLURM_CLEAR: TopicRoute("slurm.node.exchange:clear"),
     slurm.SLURM_CONNECTIONS: TopicRoute("slurm.node.connections:find"),
     slurm.SLURM_DETAIN: TopicRoute("slurm.node.old_attempts:detain"),
     slurm.SLURM_RULES: TopicRoute("slurm.node.service:store_rules"),

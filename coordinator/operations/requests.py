@@ -120,6 +120,10 @@ class RestoreRequest:
     """The owner's other jobs that only the scheduler knows, by their ids."""
     keeps_checkpoints: bool = False
     """Whether the default of `files` leaves the job's later checkpoints where they are."""
+    is_occupied: bool = False
+    """For a dry run: the containers have processes that will be killed first. So whatever is in use counts
+    as free, such as ports, locks and memory.
+    """
     before_changes: Callable[[], None] | None = None
     """Called after all checks, before any file is changed. If it raises, the restore is aborted."""
     checkpoint_wins_after: float | None = None

@@ -237,6 +237,7 @@ def _node_requests(
                 "lost": time_since_snapshot,
                 "logs": list(request.logs),
                 "checkpoint_wins_after": request.checkpoint_wins_after,
+                "is_occupied": request.is_occupied,
                 "outside": placed.outside[tree] if placed.outside else [],
             },
             files=request.files.for_open_files,

@@ -5,6 +5,9 @@
  * Invariant: no step mixes resumed and new tasks. A restore needs the tether of every task, so a task that has
  * closed its tether unused may start anew on its own. One that has had a tree starts anew only when the agent
  * says that all do.
+ *
+ * A gang's server may run its command *afresh* while it waits, since the batch script may wait for it in turn.
+ * The agent kills that command before the restore, and we then go on waiting.
  */
 #define _GNU_SOURCE
 #include "own_signal.h"
@@ -41,8 +44,8 @@ enum { PROTOCOL = 1, MESSAGE = 4096, PIDFD_OPEN = 434 };
 
 /* The first two bytes of the memfd in which the agent reads about us (records/slurm/local_tasks.py). */
 enum { OUR_STATE, AGENTS_MARK };
-enum { WAITING = 'w', STARTED = 's', RESTORED = 'r', TERMINATING = 't', EXITED = 'e' };
-enum { UNKNOWN = '-', JUDGED = 'J', SAVED = 'S' };
+enum { WAITING = 'w', AFRESH = 'f', STARTED = 's', RESTORED = 'r', TERMINATING = 't', EXITED = 'e' };
+enum { UNKNOWN = '-', JUDGED = 'J', SAVED = 'S', EXCHANGED = 'X' };
 
 static const struct task *task;
 static int facts = -1;
@@ -52,6 +55,7 @@ static pid_t child;
 static int tether[2] = { -1, -1 }; /* ours, and the end that the agent gives to a cw-init */
 static int init = -1; /* a pidfd, while a cw-init has the tether */
 static int has_had_tree;
+static int is_afresh; /* we wait, and `child` runs meanwhile; or it has ended, with `exit_status` */
 static int is_init_hidden; /* it is outside our pid namespace, and `init` is no pidfd */
 static int containers = -1; /* the listener for inner cw-tasks */
 static unsigned waiting_container; /* the number of the one that may resume */
@@ -133,6 +137,8 @@ static void set_state(char new_state)
 {
 	char shown = has_passed_term && new_state != EXITED ? TERMINATING : new_state;
 
+	if (shown == WAITING && is_afresh)
+		shown = child ? AFRESH : EXITED;
 	state = new_state;
 	if (pwrite(facts, &shown, 1, OUR_STATE) != 1)
 		close_fd(&facts); /* the agent then takes us for an unprotected task */
@@ -176,15 +182,13 @@ static void take_first_name(char *name)
 	name ? setenv("SLURM_ARRAY_TASK_ID", name, 1) : unsetenv("SLURM_ARRAY_TASK_ID");
 }
 
-static void start(void)
+static void launch(void)
 {
 	int started[2] = { -1, -1 };
 	char nothing;
 
-	close_fd(&tether[0]);
-	close_fd(&tether[1]);
-	close_fd(&init);
 	is_deferred = 0; /* it would kill a command that has had no time to set up its handler */
+	memfd_create("cw-task-launch", MFD_CLOEXEC); /* the agent reads its ctime */
 	int hides_front = !getppid() && !task->container; /* in a resumed script's pid namespace */
 	if (pipe2(started, O_CLOEXEC) || (child = fork()) < 0)
 		cw_execute(task);
@@ -203,7 +207,18 @@ static void start(void)
 	close(started[1]);
 	if (read(started[0], &nothing, 1) <= 0)
 		close(started[0]);
-	set_state(STARTED);
+}
+
+static void start_afresh(void)
+{
+	if (is_afresh || has_had_tree || has_passed_term)
+		return;
+	/* Show the state before reading the mark. The agent does the reverse, so one of us sees the other. */
+	set_state(AFRESH);
+	is_afresh = agents_mark() != EXCHANGED;
+	if (is_afresh)
+		launch();
+	set_state(WAITING);
 }
 
 /* A script first lets the agent tell its owner of unfinished work. If that was to be resumed, the job fails. */
@@ -225,6 +240,12 @@ static _Noreturn void end_task(int status)
 static void on_end(int status)
 {
 	child = 0;
+	/* Whether that ends the task is not decided yet. */
+	if (is_afresh && !has_passed_term) {
+		exit_status = status;
+		set_state(WAITING);
+		return;
+	}
 	/* If a saved task exited, the batch script would run its next line. Slurm ends us at the requeue. */
 	is_saved = status == SIGKILL && agents_mark() == SAVED;
 	if (state == RESTORED || agents_mark() != UNKNOWN) {
@@ -247,6 +268,22 @@ static void on_end(int status)
 	held = 0;
 	close_fd(&question.agent);
 	question.due = 0;
+}
+
+/* From now on the task is one that has started from the top. */
+static void start(void)
+{
+	int has_command = is_afresh && (child || agents_mark() != EXCHANGED);
+
+	close_fd(&tether[0]);
+	close_fd(&tether[1]);
+	close_fd(&init);
+	is_afresh = 0;
+	if (!has_command)
+		launch();
+	set_state(STARTED);
+	if (!child)
+		on_end(exit_status);
 }
 
 static void pass_on(int number, int to_group)
@@ -453,8 +490,10 @@ static void on_answer(char *answer)
 		} else if (*word || now() > hold_until) {
 			holds_exit ? end_task(exit_status) : release(strcmp(word, "plain"));
 		}
-	} else if (!strcmp(word, "restoring")) {
+	} else if (!strcmp(word, "restoring") || !strcmp(word, "afresh")) {
 		give_up = now() + task->wait + AFTER_AGENTS_LIMIT;
+		if (!strcmp(word, "afresh"))
+			start_afresh();
 	} else if (!strcmp(word, "restored")) {
 		tell_owner(answer ?: "");
 		set_state(RESTORED);
@@ -576,6 +615,10 @@ void cw_supervise(const struct task *given, int front, int signals)
 			close_fd(&init);
 		else if (has_question())
 			keep_asking(ready[AGENT].revents);
+		if (is_afresh && !child && !holds_exit && agents_mark() == EXCHANGED) {
+			is_afresh = 0;
+			set_state(WAITING);
+		}
 		if (is_deferred && !held && state != WAITING)
 			on_jobs_signal();
 		/* Any user can connect, and must not keep us from the rest. */

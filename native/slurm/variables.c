@@ -48,13 +48,12 @@ static void avoid_rseq(void)
 static void complete_offer(const struct task *task, const char *offer, const char *host)
 {
 	const char *step_nodes = cw_variable("SLURM_STEP_NUM_NODES");
-	char *whole_offer, *job;
+	char *whole_offer;
 
-	if (asprintf(&whole_offer, "%s,NCCL_HOSTID=%s", offer, host) < 0 ||
-	    asprintf(&job, "%s.%s", cw_variable("SLURM_JOB_ID"), task->is_batch ? "batch" : cw_variable("SLURM_STEP_ID")) < 0)
+	if (asprintf(&whole_offer, "%s,NCCL_HOSTID=%s", offer, host) < 0)
 		return;
 	cw_add_variable(OFFER_VARIABLE, whole_offer);
-	cw_add_variable("CWSNAP_NCCL_JOB", job);
+	cw_add_variable("CWSNAP_NCCL_JOB", cw_variable("SLURM_JOB_ID"));
 	if (!task->is_batch && strcmp(step_nodes, cw_variable("SLURM_JOB_NUM_NODES")))
 		cw_add_variable("CWSNAP_NCCL_PARTIAL", "1");
 	/* The plugin wraps no heterogeneous job, in which this would count only one component's nodes. */
@@ -93,8 +92,10 @@ int cw_set_variables(const struct task *task)
 	}
 	/* Tasks that share a node share memory, and each is a tree. Kept communicators can't span that. */
 	int shares_nodes = !task->is_batch && task->size > (unsigned)atoi(cw_variable("SLURM_STEP_NUM_NODES"));
-	/* One for each node, so that its tasks still use NVLink. */
-	snprintf(host, sizeof(host), HOST_PREFIX "%s-%s", cw_variable("SLURM_JOB_ID"), cw_variable("SLURM_NODEID"));
+	/* One for each node, so that the tasks of all its steps still use NVLink. A resumed task keeps its own, and a
+	 * new task on its former node must not have the same. */
+	snprintf(host, sizeof(host), HOST_PREFIX "%s-%d-%s", cw_variable("SLURM_JOB_ID"), atoi(cw_variable("SLURM_RESTART_COUNT")),
+		 cw_variable("SLURMD_NODENAME"));
 	char *rest = strdupa(task->gpu_variables);
 	for (char *value; (value = strsep(&rest, " "));) {
 		char *name = strsep(&value, "=");

@@ -22,7 +22,8 @@ _ESTABLISHED = {"01", "04", "05", "08", "09", "0B"}
 """States of /proc/net/tcp with a living other end: established, fin-wait-1 and -2, close-wait, last-ack and
 closing. In the last two, both ends have shut down, and bytes are still on their way.
 """
-
+_TIME_WAIT = "06"
+_LISTEN = "0A"
 
 # The columns of /proc/net/tcp and /proc/net/udp.
 _LOCAL = 1
@@ -70,6 +71,24 @@ def tcp_connections(pid: int) -> Iterator[TcpConnection]:
                 int(words[_INODE]),
                 queues.is_idle_row(words),
             )
+
+
+@dataclass(frozen=True, slots=True)
+class TcpPorts:
+    """The TCP servers of a network namespace, and those to which it has just talked."""
+
+    listening: dict[int, int]
+    """The port of each listener, by its inode."""
+    called: set[int]
+    """The server's port of each connection in TIME_WAIT. The end that has closed first stays so for 60 s."""
+
+    @classmethod
+    def of(cls, pid: int) -> TcpPorts:
+        rows = [(words, _address(words[_LOCAL])[1]) for words in _tcp_rows(pid)]
+        listening = {int(words[_INODE]): port for words, port in rows if words[_STATE] == _LISTEN}
+        served = set(listening.values())
+        closed = ((port, _address(words[_REMOTE])[1]) for words, port in rows if words[_STATE] == _TIME_WAIT)
+        return cls(listening, {local if local in served else remote for local, remote in closed})
 
 
 def flows() -> set[Flow]:

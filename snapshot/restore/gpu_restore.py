@@ -69,7 +69,8 @@ class GpuTreeRestore(TreeRestore):
         stored = self._metadata["gpu"].get("arenas")
         if stored:
             self._arenas = RestoredArenas(stored, self._pairs)
-            self._arenas.check_room()
+            if not self.is_occupied:
+                self._arenas.check_room()
         findings, decisions = super().plan(policy, redirect_to, ignored_flags)
         return findings + warnings, decisions
 

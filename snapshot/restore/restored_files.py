@@ -167,7 +167,8 @@ class RestoredFiles:
         self.closed.roll_back(
             policy, terms, [file.path for file in self.records] + [place.path for place in self.places]
         )
-        decisions = self.complete_decisions(self._decide(records, policy, own_log))
+        file_decisions = self._decide(records, policy, own_log, job_runs=self._setting.is_occupied)
+        decisions = self.complete_decisions(file_decisions)
         _refuse_changed_results(decisions)
         refuse_if_needed(decisions)
         return decisions
@@ -256,9 +257,11 @@ class RestoredFiles:
         """
         access = self._access
         file_decisions = self._plan_copies(file_decisions)
-        file_decisions = spare_files_in_use(file_decisions, self._root)
+        is_occupied = self._setting.is_occupied
+        file_decisions = file_decisions if is_occupied else spare_files_in_use(file_decisions, self._root)
         self.decisions = access.refuse_denied(file_decisions, self._redirect_to, only_changes=only_changes)
-        places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
+        owner = access.who.uid if access.who else 0
+        places = missing_paths.decide_all(self.places, self._root, owner, is_occupied=is_occupied)
         places += map(missing_paths.to_create, self._input_folders)
         places = access.refuse_denied(places, only_changes=True)
         self.place_decisions = self.closed.without_unneeded(places, self.places, self.records)

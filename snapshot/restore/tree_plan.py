@@ -35,6 +35,8 @@ from cw_snapshot.snapshot.restore.target import restore_target
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import SocketEndsJson, TreeMetadata
 
+_IN_USE = ("port-in-use", "socket-name-in-use", "fifo-in-use")
+
 
 class TreePlan:
     """Plans the restore of one tree. :class:`TreeRestore` describes the other parameters.
@@ -89,6 +91,11 @@ class TreePlan:
         """The uid of the job's recorded owner."""
         return privileges.owner_of(self._metadata, self._user)
 
+    @property
+    def is_occupied(self) -> bool:
+        """As `RestartSetting.is_occupied`."""
+        return bool(self._setting and self._setting.is_occupied)
+
     def later_files(
         self, job: str, working: str, command: Sequence[str], paused_at: float
     ) -> PostSnapshotFiles:
@@ -125,10 +132,14 @@ class TreePlan:
         with self._target.network():
             findings += [*bound_ports.findings(sockets), *self._kernel.plan()]
             findings += node_findings.findings(needed, self._target.root)
-        raise_if_refused([*findings, *locks.lease_findings(self._files.records, self._target.root)])
+        if self.is_occupied:
+            findings = [finding for finding in findings if finding.code not in _IN_USE]
+        else:
+            raise_if_refused([*findings, *locks.lease_findings(self._files.records, self._target.root)])
+        raise_if_refused(findings)
 
         decisions = self._files.plan(policy, redirect_to, str(self._output))
-        raise_if_refused(self._files.lock_conflicts(needed.locks))
+        raise_if_refused([] if self.is_occupied else self._files.lock_conflicts(needed.locks))
         self._keeps_files = policy is FilePolicy.KEEP
         if self._target.root == ROOT:  # a container's folders are complete only after prepare()
             findings += self._check_folder_positions()

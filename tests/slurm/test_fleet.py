@@ -108,7 +108,7 @@ def test_observing_and_protecting_give_a_mixed_queue_the_same_verdicts(site):
         ("own-wrapper", "sleep 600 && cw-snapshot run -- true"),
         ("container", "srun unshare --map-current-user sleep 600"),
         ("changing-command", "srun python3 count.py --seed=$RANDOM"),
-        ("steps-talk", "srun --overlap python3 talk.py serve &\nsrun --overlap python3 talk.py"),
+        ("steps-talk", "python3 talk.py serve &\nsrun python3 talk.py"),
     ]
     site.slurm.run("scontrol", "update", "PartitionName=main", "OverSubscribe=FORCE:2")
     # Only a take shows that takes fail.

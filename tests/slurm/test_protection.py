@@ -63,7 +63,7 @@ def test_only_jobs_that_would_resume_are_protected_and_each_owner_sees_only_thei
     (site.home / "sockets.py").write_text(SOCKETS)
     run = "python3 sockets.py {} $SLURM_JOB_ID".format
     healthy = site.submit(HANDLER, "--nodelist=n1")
-    steps = f"srun -n1 --overlap {run('server')} &\nsrun -n1 --overlap {run('client')}"
+    steps = f"{run('server')} &\nsrun -n1 {run('client')}"
     talking = site.submit(steps, "--nodelist=n1")
     node_bound = site.submit(f"srun sh -c 'exec sleep 600 9<{large_temporary_file}'", "--nodelist=n3")
     colliding = site.submit(f"srun {run('server')}", "--nodelist=n2", "-n2", user=OTHER_USER)

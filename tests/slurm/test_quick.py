@@ -1,4 +1,4 @@
-"""The tests of the plugin that every change must pass: a preemption, and a node's death."""
+"""The tests of the plugin that every change must pass: preemptions, and a node's death."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from tests.support.lab.slurm_gangs import SERVED, requeue_by_preemption, submit_served, wait_for_members
 from tests.support.lab.slurm_site import ADMIN
 from tests.support.marked_secrets import MARK, VARIABLE, capturing, logs_in, marked
 
@@ -40,6 +41,18 @@ def test_preempted_jobs_go_on_and_the_others_are_listed(site):
     lines = site.output(script).splitlines()
     assert lines[0] == lines[-1]
     assert "cw-" not in site.output(steps) + site.output(script)
+
+
+@pytest.mark.quick("slurm-gangs")
+def test_a_trainer_resumes_with_the_server_for_which_its_script_waits(site):
+    job = submit_served(site, SERVED, "-N2")
+    wait_for_members(site, job, "0, 1")
+    requeue_by_preemption(site, job)
+    site.wait_counting(job, "train0")
+    assert site.finish(job, "train") == ("COMPLETED", "0:0")
+    (numbers,) = site.runs(job, "train0")
+    assert numbers == list(range(len(numbers)))
+    assert len(site.runs(job, "serve0")) == 2, "the server starts once more, for the script"
 
 
 def test_a_job_goes_on_from_its_snapshot_when_a_node_dies(site):

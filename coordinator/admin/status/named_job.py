@@ -124,7 +124,7 @@ def _of_running(
     if record and name.step in record.reasons:
         return _unprotected(str(name), record.reasons[name.step], SLURM_TEXTS)
     if record and name.step and record.running:
-        steps = ", ".join(f"{queued.name}.{step.step}" for step in record.running)
+        steps = ", ".join(f"{queued.name}.{step.numbers[0]}" for step in record.running)
         return NoStepRunsError(job=name, state="is no protected step that runs", fix=f"name one of {steps}")
     if record and record.resumable:
         return NoStepRunsError(job=name, state="has yet to resume its saved work", fix="wait until it has")

@@ -9,15 +9,21 @@ from os.path import realpath
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.slurm_allocation import FIRST_TASK_LABEL
 from cw_snapshot.coordinator.protocol.messages.restore import TimeSinceSnapshot
 from cw_snapshot.snapshot.files.changes.footprint import FootprintScope
 from cw_snapshot.snapshot.files.changes.report import RestartSetting
 from cw_snapshot.snapshot.files.changes.rule import JobGap
 
 
-def footprint_scope(settings: Settings, tree: int, variables: Mapping[str, str]) -> FootprintScope:
+def sees_only_local(tree: int, labels: Mapping[str, str]) -> bool:
+    """Return whether a tree leaves the shared file systems to another, which has the same command."""
+    return tree > 0 and FIRST_TASK_LABEL not in labels
+
+
+def footprint_scope(settings: Settings, variables: Mapping[str, str], *, only_local: bool) -> FootprintScope:
     """:param variables: those of the tree's root process."""
-    return FootprintScope(_our_folders(settings), only_local=tree > 0, nodes=_nodes_of(variables))
+    return FootprintScope(_our_folders(settings), only_local=only_local, nodes=_nodes_of(variables))
 
 
 def restart_setting(

@@ -196,6 +196,7 @@ class RestoreParticipant(Participant):
             inherited = DEFAULT_SETTINGS
 
         variables = environment_of(request.into.pid) if request.into else os.environ
+        setting = restart_setting(self._settings, self._record["lost"], self._record["logs"], variables)
         restore_class = restore_class_for(
             caller_context.ordinary_uid(), as_tree_metadata(reader.metadata), groups
         )
@@ -217,7 +218,7 @@ class RestoreParticipant(Participant):
             caller=caller.pid if caller else 0,
             inherited=inherited,
             addresses=AddressMap(addresses.own, addresses.peers, addresses.endpoints) if addresses else None,
-            setting=restart_setting(self._settings, self._record["lost"], self._record["logs"], variables),
+            setting=replace(setting, is_occupied=self._record["is_occupied"]),
         )
 
     def _planned_paths(self) -> tuple[Path, Path]:
@@ -261,7 +262,7 @@ class RestoreParticipant(Participant):
         self._start_findings = start_checks.of_restore(
             request, as_tree_metadata(reader.metadata), self._settings, volumes
         )
-        if self._container_limits:
+        if self._container_limits and not self._record["is_occupied"]:
             self._container_limits.check(reader.streams, as_tree_metadata(reader.metadata))
         reader.check()  # before a file of the job is changed
         return {

@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.jobs import pod_refusals, slurm_refusals
 from cw_snapshot.coordinator.node.mirror.ranks import detach_ranks, kept_detached
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
-from cw_snapshot.coordinator.node.phases.file_scope import footprint_scope
+from cw_snapshot.coordinator.node.phases.file_scope import footprint_scope, sees_only_local
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.coordinator.node.phases.take_errors import (
@@ -198,6 +198,7 @@ class TakeParticipant(Participant):
             stop=request.stop,
             gpu_seconds_per_byte=gpu_seconds_per_byte,
         )
+        only_local = sees_only_local(request.tree, self._record.labels if self._record else {})
         tree_take = self._kind(
             tree,
             criu=find_criu(),
@@ -210,7 +211,7 @@ class TakeParticipant(Participant):
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
             at_rest=self._at_rest,
-            scope=footprint_scope(self._settings, request.tree, environment_of(self._root)),
+            scope=footprint_scope(self._settings, environment_of(self._root), only_local=only_local),
         )
         findings = self._filter_findings(tree_take, tree_take.preflight(size))
         # For a trusted owner, the administrator has accepted that the container could trace criu.

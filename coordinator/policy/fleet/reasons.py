@@ -25,6 +25,8 @@ OVER_BUDGET = "over-budget"
 VERSION_DIFFERS = "version-differs"
 OF_OUTPUT = ("output", "piped-output")
 """The reasons that only the batch script's node may see, and that then hold for each of its steps."""
+OF_SIDE_STEPS = ("no-plugin", "terminal", "opted-out", "input")
+"""The reasons of a Slurm step that does not count for its job's verdict."""
 MOST_TASKS = 4096
 MOST_STEPS = 1000
 MOST_STEPS_AT_ONCE = 64
@@ -112,8 +114,9 @@ SLURM_TEXTS = _COMMON_TEXTS | {
         "raise KillWait",
     ),
     STEPS_TALK: (
-        "its job steps have connections to each other, and can't be saved at the same instant",
-        "start the programs that talk to each other from one srun",
+        "its job steps talk to each other or to its batch script in a way that can't be saved",
+        "start these programs from one srun, as `ray symmetric-run` does; or start each with an srun of its "
+        "own, and let them talk by TCP, as `ray job submit` does",
     ),
     CHANGING_COMMAND: (
         "after a requeue its script would start it differently, so it would start from the top",

@@ -201,6 +201,7 @@ class JobStats:
             gpu_costs=self.gpu_costs,
             gpu_kinds=self.gpu_kinds,
             changing_file=self.changing_files.evidence,
+            newest_at=self.newest_at,
         )
 
     def record_take(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:

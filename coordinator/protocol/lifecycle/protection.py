@@ -47,6 +47,8 @@ class TakeStatus:
     """A file that it keeps changing, and that a restore can't put back (P17)."""
     uses_tmp: bool = False
     """Whether it has files in a /tmp of its scheduler's."""
+    newest_at: float = 0
+    """When its last regular take began."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,6 +60,8 @@ class RestoreRecord(JobRecordJson):
     """As `RestoreRequest.logs`."""
     checkpoint_wins_after: float | None
     """As `RestoreRequest.checkpoint_wins_after`."""
+    is_occupied: bool
+    """As `RestoreRequest.is_occupied`."""
     outside: Sequence[Sequence[int]]
     """The local and remote port of each of the tree's TCP connections to a peer outside the job. The restore
     resets these connections.

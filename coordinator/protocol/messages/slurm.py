@@ -43,6 +43,7 @@ class WrappedTask(TypedDict):
     gpu: bool
     hook: NotRequired[Literal["same-step", "mirror"]]
     """Present if it has the same-step hook."""
+    began: float
     choice: str
     declined: list[str]
     """The features that its job has opted out of; only for rank 0."""
@@ -64,6 +65,8 @@ class WrappedTask(TypedDict):
     """The session ids of its processes; only for a batch script."""
     job: NotRequired[str]
     """The id under which the node has recorded it as a tree; only for rank 0."""
+    gang: NotRequired[str]
+    """With `job`, the name of its gang."""
     has_own_paths: NotRequired[bool]
     """Whether it is in a container that has a folder of the node at another path; only while it waits."""
     has_writable_image: NotRequired[bool]
@@ -109,11 +112,30 @@ class SlurmTasksAnswer(TypedDict):
 SLURM_TASKS = Topic[SlurmTasksQuestion, SlurmTasksAnswer]("slurm-tasks")
 
 
-class SlurmConnectionsAnswer(TypedDict):
-    steps: dict[str, list[str]]
-    """By JOB.STEP, a digest of each TCP connection that leaves the step's processes on this node. Both ends
-    of a connection have the same digest.
+class LinksOnNode(TypedDict):
+    """What a step's processes on one node have in common with other processes. Both ends of a link have the
+    same digest.
     """
+
+    connections: list[str]
+    """A digest of each TCP connection that leaves them."""
+    local: dict[str, str]
+    """Likewise of their unix connections and shared memory, each with what it is."""
+    ports: list[int]
+    """The TCP ports on which they listen."""
+    listens: bool
+    """Whether they listen there or on a unix socket."""
+    is_refused: bool
+    """Whether one has a descriptor or mapping for which a take is sure to be refused."""
+    programs: list[int]
+    """For a batch script, the pids of those that are no shell, filter or the like."""
+
+
+class SlurmConnectionsAnswer(TypedDict):
+    steps: dict[str, LinksOnNode]
+    """By JOB.STEP."""
+    called_ports: list[int]
+    """The server's port of each TCP connection of this node that has closed in the last minute."""
 
 
 SLURM_CONNECTIONS = Topic[SlurmTasksQuestion, SlurmConnectionsAnswer]("slurm-connections")
@@ -122,12 +144,31 @@ SLURM_CONNECTIONS = Topic[SlurmTasksQuestion, SlurmConnectionsAnswer]("slurm-con
 class AdoptTasksQuestion(JobQuestion):
     """Asks a node to record running tasks as the trees of a job. May be repeated."""
 
+    step: str
+    """Their step's number, or their gang's name."""
     tasks: list[WrappedTask]
     owner: str
     labels: dict[str, str]
+    incarnation: int
 
 
 SLURM_ADOPT = Topic[AdoptTasksQuestion, NoAnswer]("slurm-adopt")
+
+
+class ClearTasksQuestion(TypedDict):
+    """Asks a node to make a gang's waiting tasks ready for their trees. May be repeated."""
+
+    step: str
+    """The gang's name."""
+    tasks: list[WrappedTask]
+
+
+class ClearTasksAnswer(TypedDict):
+    is_clear: bool
+    """Whether no process is left of the commands that they had started afresh."""
+
+
+SLURM_CLEAR = Topic[ClearTasksQuestion, ClearTasksAnswer]("slurm-clear")
 
 
 class DetainTasksQuestion(JobQuestion):

@@ -96,14 +96,14 @@ def _of_slurm(record: SlurmJobRecord, wanted_step: str) -> NamedJob:
     parts = [
         JobPart(
             step.id,
-            f"{name}.{step.step}" if wanted_step or numbers - {step.step} else name,
+            f"{name}.{step.numbers[0]}" if wanted_step or numbers - {step.step} else name,
             step.id in running_ids,
             step.adopted,
             record.ended or math.inf,
             step.state == "abandoned",
         )
         for step in sorted(record.steps, key=lambda step: step.adopted)
-        if wanted_step in ("", step.step)
+        if wanted_step in ("", *step.numbers)
     ]
     shown = f"{name}.{wanted_step}" if wanted_step else name
     return NamedJob(shown, of_uid(record.uid), bool(record.ended), parts, slurm=record)

@@ -48,6 +48,8 @@ from cw_snapshot.coordinator.records.slurm.record_parts import (
     StepSave,
     StepStartDecision,
     StepWait,
+    gang_name,
+    numbers_in,
 )
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -58,6 +60,7 @@ _ANSWERS_WITHIN = 60
 """A job that outlives its save before the time limit by more seconds has gone on with its work."""
 _LONGEST_CLUSTER_NAME = 20
 _MOST_ASKING_STEPS = 100
+_MOST_PROBES = 20
 _STEP_ID = re.compile(r"slurm-[^.]*-([0-9]{1,10})\.(?:batch|[0-9]+)(?:-[0-9]+)?")
 
 
@@ -151,6 +154,8 @@ class SlurmJobRecord:
     fault_verdicts: dict[str, FaultVerdict] = field(default_factory=dict)
     reasons: dict[str, UnprotectedReason] = field(default_factory=dict)
     """Why each unprotected step is not protected."""
+    joins: dict[str, str] = field(default_factory=dict)
+    """For each late step that talks to a protected one, the id of that one."""
     unknown: list[str] = field(default_factory=list)
     """What its nodes could not find out about its observed steps, as `UnwrappedTasks.unknown`."""
     starts: dict[str, StepStartDecision] = field(default_factory=dict)
@@ -227,25 +232,25 @@ class SlurmJobRecord:
         They include that of the first finished step: if the script skips finished work, a saved step gets
         that number.
         """
-        saved_numbers = [step.step for step in self.resumable]
-        finished_numbers = [
-            step.step for step in self.steps if step.state == "finished" and step.step != BATCH
-        ]
-        numbers = [*saved_numbers, *finished_numbers[:1]] if saved_numbers else []
-        if self.inherited:  # its script may have lost an earlier step that was too short to be recorded
-            last = max((int(number) for number in saved_numbers if number.isdecimal()), default=0)
+        saved_numbers = [number for step in self.resumable for number in step.numbers]
+        finished = [step for step in self.steps if step.state == "finished" and step.step != BATCH]
+        numbers = [*saved_numbers, *(finished[0].numbers if finished else ())] if saved_numbers else []
+        last = max((int(number) for number in saved_numbers if number.isdecimal()), default=0)
+        # A script may probe its servers with short steps, more or less often than before.
+        if any(step.members for step in self.resumable):
+            numbers += map(str, range(min(last + _MOST_PROBES, _MOST_ASKING_STEPS)))
+        elif self.inherited:  # its script may have lost an earlier step that was too short to be recorded
             numbers += map(str, range(min(last, _MOST_ASKING_STEPS)))
-        return numbers
+        return list(dict.fromkeys(numbers))
 
     @property
     def protected_numbers(self) -> set[str]:
         """The numbers of this attempt's steps that get snapshots, or have not been told to start yet."""
-        waiting = {
-            number
-            for number, start in self.starts.items()
-            if start.outcome != "anew" or self.replaced_by(number)
-        }
-        return waiting | {step.step for step in self.running}
+        waiting = [
+            name for name, start in self.starts.items() if start.outcome != "anew" or self.replaced_by(name)
+        ]
+        names = (*waiting, *(step.step for step in self.running))
+        return {number for name in names for number in numbers_in(name)}
 
     @property
     def has_left_resumed_script(self) -> bool:
@@ -283,23 +288,38 @@ class SlurmJobRecord:
         is_protected = any(step.step == number for step in self.current) or number in self.resumed_steps
         return is_protected and self.is_recovered and bool(self.recovery and self.recovery.failed_gpus)
 
-    def needs_new_container(self, number: str) -> bool:
+    def needs_new_attempt(self, number: str) -> bool:
         """Return whether a step is to start from the top, which it can do only after another requeue."""
         start = self.starts.get(number)
-        return start is not None and start.outcome == "anew" and start.has_changed_image
+        return start is not None and start.outcome == "anew" and start.has_changed_attempt
 
     def has_restored(self, number: str) -> bool:
         """Return whether a restore of this step has begun in this attempt, and has not been undone."""
         return number in self.starts and self.starts[number].outcome in ("restoring", "resumed", "failed")
 
-    def awaited_container(self, number: str) -> ProtectedStep | None:
-        """Return the saved step that this step is to continue in one of its containers, until that is
-        decided.
-        """
-        start = self.starts.get(number)
-        if start is None or start.outcome not in ("waiting", "restoring"):
+    def start_key(self, number: str) -> str:
+        """Return the key in `starts` that binds a step: its number, or the name of its gang."""
+        return next((key for key in self.starts if number in numbers_in(key)), number)
+
+    def saved_for(self, key: str) -> ProtectedStep | None:
+        """Return the step or gang that an entry of `starts` is about."""
+        start = self.starts.get(key)
+        return next((step for step in self.steps if start and step.has_id(start.id)), None)
+
+    def awaited(self, number: str) -> ProtectedStep | None:
+        """Return the saved step or member that this step is to continue, until that is decided."""
+        key = self.start_key(number)
+        saved = self.saved_for(key)
+        if saved is None or self.starts[key].outcome not in ("waiting", "restoring"):
             return None
-        return next((step for step in self.steps if step.id == start.id and step.container), None)
+        if saved.members and key != number:
+            return saved.singles[numbers_in(key).index(number)]
+        return next((step for step in saved.singles if step.id == self.starts[key].id), None)
+
+    def awaited_container(self, number: str) -> ProtectedStep | None:
+        """As :meth:`awaited`, if the step is to continue that in one of its containers."""
+        saved = self.awaited(number)
+        return saved if saved and saved.container else None
 
     @property
     def is_left_to_job(self) -> bool:
@@ -359,7 +379,7 @@ class SlurmJobRecord:
         if not (has_run or has_missed_attempt or self.is_doubtful):
             self._prolong_waits(started)
         self.attempt = attempt
-        unstarted = [start for number, start in self.starts.items() if self.needs_new_container(number)]
+        unstarted = [start for number, start in self.starts.items() if self.needs_new_attempt(number)]
         exhausted = self._note_interrupted_restores()
         if self.own_failure == "starts-anew":
             self._follow_own_failure()
@@ -398,6 +418,7 @@ class SlurmJobRecord:
         for step in self.unfinished:
             step.absence = ""
             step.has_failed = False
+            step.members = [replace(member, state="unfinished", absence="") for member in step.members]
         self.cause = RequeueCause.UNKNOWN
         self.preempted_at = self.warned_at = 0
         self.has_script_signal = False
@@ -412,6 +433,7 @@ class SlurmJobRecord:
         self.harmed_at = 0
         self.fault_verdicts = {}
         self.reasons = {}
+        self.joins = {}
         self.unknown = []
         self.starts = {}
         self.has_begun = False
@@ -430,7 +452,7 @@ class SlurmJobRecord:
     def _note_interrupted_restores(self) -> StartAnew | None:
         """Count the restores that the last attempt has not concluded. Return why no more are to follow."""
         awaited_ids = {start.id for start in self.starts.values() if start.outcome != "resumed"}
-        interrupted = [step for step in self.unfinished if step.id in awaited_ids]
+        interrupted = [step for step in self.unfinished if any(map(step.has_id, awaited_ids))]
         for step in interrupted:
             step.interrupted_restores += 1
         return why_stop_trying(max((step.interrupted_restores for step in interrupted), default=0))
@@ -555,6 +577,13 @@ class SlurmJobRecord:
 
         Its saved step stays saved until a task has heard that.
         """
+        number = self.start_key(number)
+        saved = self.saved_for(number)
+        if saved and saved.id != self.starts[number].id:  # a member decides for all that have come
+            numbers = [key for key, start in self.starts.items() if saved.has_id(start.id)]
+            self.starts = {key: start for key, start in self.starts.items() if key not in numbers}
+            number = gang_name(numbers)
+            self.starts[number] = StepStartDecision("waiting", saved.id)
         start = self.starts.setdefault(number, StepStartDecision("waiting"))
         if start.outcome == "waiting":
             start.outcome = "anew"
@@ -566,12 +595,20 @@ class SlurmJobRecord:
         start.outcome = "resumed"
         start.trial_end = trial_end
         start.resumed_at = now
-        self.reasons.pop(number, None)
+        self.forget_reasons(number)
         for step in self.steps:
             if step.id == start.id:
                 step.attempt = self.attempt
                 step.step = number
                 step.interrupted_restores = 0
+                step.regrouped_at = 0
+                step.is_settled = True
+                for member, own_number in zip(step.members, step.numbers, strict=False):
+                    member.step = own_number
+
+    def forget_reasons(self, name: str) -> None:
+        for number in numbers_in(name):
+            self.reasons.pop(number, None)
 
     def note_failure(self, number: str) -> None:
         """Note that a task of a step of this attempt has failed by itself."""
@@ -589,15 +626,20 @@ class SlurmJobRecord:
                 self.end_step(step.id, "finished")
         self.steps = [step for step in self.steps if step.id != new.id]
         self.steps.append(new)
-        self.reasons.pop(new.step, None)
+        self.forget_reasons(new.step)
 
-    def finish(self, number: str, *, has_other_ranks: bool = False) -> None:
-        """Note that rank 0 of a step of this attempt has succeeded. The runner sees other ranks end."""
+    def finish(self, number: str, *, has_other_ranks: bool = False, member: str = "") -> None:
+        """Note that rank 0 of a step of this attempt has succeeded. The runner sees other ranks end.
+
+        :param member: in a gang, the number of the step whose rank 0 that is.
+        """
         # A restored step may finish before `note_resumed` is called. Then only `starts` has its id.
         start = self.starts.get(number)
         resumed_ids = [start.id] if start and start.outcome != "anew" else []
         running_ids = [step.id for step in self.current if step.step == number]
         for step in (step for step in self.unfinished if step.id in resumed_ids + running_ids):
+            if step.members and member in numbers_in(number):
+                step.members[numbers_in(number).index(member)].absence = "ending"
             if has_other_ranks:
                 step.absence = step.absence or "ending"
             else:
@@ -613,6 +655,6 @@ class SlurmJobRecord:
         for step in self.unfinished:
             if step.id == job:
                 step.state = state
-                if not step.has_failed:
-                    step.each_variable = step.script_variables = ""
-                    step.logs = {}
+                for ended in () if step.has_failed else (step, *step.members):
+                    ended.each_variable = ended.script_variables = ""
+                    ended.logs = {}

@@ -22,6 +22,9 @@ ADOPTED = b"A"
 SAVED = b"S"
 JUDGED = b"J"
 """Makes an adopted task that has failed ask `exit`, also without GPUs."""
+EXCHANGED = b"X"
+"""Makes a waiting task take the death of the command that it has started afresh for the turn of its tree."""
+AFRESH = "afresh"
 _MEMFD_NAME = "/memfd:cw-task (deleted)"
 _WITHHOLDS_EXIT = "/memfd:cw-task-withholds-exit (deleted)"
 """A wrapper that has this empty memfd asks the question `exit`. That of c2abaf65 does not."""
@@ -32,12 +35,14 @@ _OWN_SIGNAL = re.compile(r"/memfd:cw-task-own-signal ([1-9][0-9]?) ([0-9]{1,5}) 
 _HOOK = "/memfd:cw-task-same-step (deleted)"
 _MIRROR = "/memfd:cw-task-mirror (deleted)"
 """Empty memfds of a wrapper that has given its task the same-step hook, and a mirror."""
+_LAUNCH = "/memfd:cw-task-launch (deleted)"
+"""An empty memfd that a wrapper makes as it starts its command."""
 _SIGNALS = "/memfd:cw-task-signals (deleted)"
 """A memfd that grows with each signal for the task. Wrappers of older releases have none."""
 _MOST_BYTES = 64 << 10
-_STATES = {"w": "waiting", "s": "started", "r": "restored", "t": "terminating", "e": "exited"}
+_STATES = {"w": "waiting", "f": AFRESH, "s": "started", "r": "restored", "t": "terminating", "e": "exited"}
 _HEAD = re.compile(
-    r"(?P<state>[wsrte])(?P<mark>.) 1 (?P<restarts>\d{1,9}) (?P<rank>\d{1,9}) (?P<size>\d{1,9}) "
+    r"(?P<state>[wfsrte])(?P<mark>.) 1 (?P<restarts>\d{1,9}) (?P<rank>\d{1,9}) (?P<size>\d{1,9}) "
     r"(?P<tether>-?\d{1,9}) (?P<gpu>[01]) (?P<wait_seconds>\d{1,9}) (?P<choice>\w+)",
     re.ASCII,
 )
@@ -61,8 +66,9 @@ class WrapperFacts:
     """What a wrapper has written to its memfd."""
 
     state: str
-    """`waiting` for the decision after a requeue, `started`, `restored`, `terminating` after a SIGTERM or
-    another notice, or `exited` while it withholds the command's exit.
+    """`waiting` for the decision after a requeue, `afresh` while its command runs meanwhile, `started`,
+    `restored`, `terminating` after a SIGTERM or another notice, or `exited` while it withholds the command's
+    exit.
     """
     is_saved: bool
     restarts: int
@@ -87,6 +93,8 @@ class WrapperFacts:
     """None as well for a batch script that does not get it, an inner wrapper, and one of an older release."""
     has_hook: bool = False
     has_mirror: bool = False
+    began: float = 0
+    """When the wrapper has started its command, in seconds since 1970; 0 if it does not say."""
 
 
 def parse(data: bytes) -> WrapperFacts | None:
@@ -113,12 +121,13 @@ def read(pid: int) -> WrapperFacts | None:
     """Return a wrapper's facts, given the pid of its process cw-reaper; None for any other process."""
     with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
         facts = parse(os.pread(fd, _MOST_BYTES, 0))
-        names = [descriptor.target for descriptor in procfs.descriptors(pid)]
+        names = {descriptor.target: descriptor.fd for descriptor in procfs.descriptors(pid)}
         withholds_exit = _WITHHOLDS_EXIT in names
         container = next((int(start[1]) for start in map(_START.match, names) if start), 0)
         fields = next(filter(None, map(_OWN_SIGNAL.match, names)), None)
         own = OwnSignal(int(fields[1]), int(fields[2]), fields[3] == "1") if fields else None
-        facts = facts and replace(facts, has_hook=_HOOK in names, has_mirror=_MIRROR in names)
+        began = (procfs.PROC / f"{pid}/fd/{names[_LAUNCH]}").stat().st_ctime if _LAUNCH in names else 0
+        facts = facts and replace(facts, has_hook=_HOOK in names, has_mirror=_MIRROR in names, began=began)
         return facts and replace(facts, withholds_exit=withholds_exit, container=container, own_signal=own)
     return None
 

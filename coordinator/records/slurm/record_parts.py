@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Literal
 
@@ -13,6 +14,16 @@ from cw_snapshot.storage.format.commit import Commit
 
 INHERITED = -1
 """The attempt of a step that has last run in another job."""
+
+
+def gang_name(numbers: Iterable[str]) -> str:
+    """Return what stands for a step's number in a gang: its members' numbers, in the order of their trees."""
+    return "&".join(numbers)
+
+
+def numbers_in(name: str) -> list[str]:
+    """Return the numbers in a `gang_name`, or a single step's own."""
+    return name.split("&")
 
 
 class RequeueCause(StrEnum):
@@ -61,12 +72,12 @@ class StepRescue:
 @dataclass(slots=True)
 class ProtectedStep:
     """One run of a step, from its start through all its restores. The rest of cw-snapshot sees it as a job
-    with this `id`.
+    with this `id`. A *gang* of steps that run at one time is one such step, too (`gangs.py`).
     """
 
     id: str
     step: str
-    """Its number in the attempt in which it has last run, or `batch`."""
+    """Its number in the attempt in which it has last run, `batch`, or a `gang_name`."""
     attempt: int
     size: int
     """Its number of tasks."""
@@ -144,6 +155,39 @@ class ProtectedStep:
     """Whether it has started with the same-step hook."""
     rescue: StepRescue | None = None
     """Its last one, until a replay has used it or can't."""
+    began: float = 0
+    """When its tasks have started from the top; in a gang, those of its last member."""
+    members: list[ProtectedStep] = field(default_factory=list)
+    """The steps of a gang. Their ids name no job, and their states count only within an attempt."""
+    lead: float = 0
+    """For a member: by how many seconds it has started before the last one."""
+    listens: bool = False
+    is_called: bool = False
+    is_refused: bool = False
+    """With the two before, as in `StepLinks` at the last look. Only a job with several steps gets one."""
+    may_miss_peer: bool = False
+    """Whether it may talk to a server that is not resumed with it, although nobody has seen that."""
+    first_incarnation: int = 0
+    """The snapshots of earlier incarnations have other members."""
+    regrouped_at: float = 0
+    """When its members have last changed; 0 if it has been resumed since."""
+    is_settled: bool = True
+    """Whether its nodes and its `ClusterJob` know of that change."""
+
+    @property
+    def numbers(self) -> list[str]:
+        return numbers_in(self.step)
+
+    @property
+    def singles(self) -> list[ProtectedStep]:
+        """The step itself, or copies of a gang's members with the gang's state."""
+        return [
+            replace(member, state=self.state, attempt=self.attempt, wait=self.wait) for member in self.members
+        ] or [self]
+
+    def has_id(self, job: str) -> bool:
+        """Return whether this is its id, or that of a member."""
+        return any(step.id == job for step in (self, *self.members))
 
     def leaves_out(self, commit: Commit) -> bool:
         """Return whether a snapshot under its id is of work that its owner has chosen not to go on with."""
@@ -215,6 +259,17 @@ class StepStartDecision:
     resumed_at: float = 0
     falls_back: bool = False
     """Whether the job is requeued to try the snapshot before that one (`tries_older_snapshot`)."""
+    has_arrived: bool = False
+    """For a gang's member: whether it has passed its checks, and waits for the others."""
+    gathered_at: float = 0
+    """For a gang: when its last member has arrived."""
+    has_ended_servers: bool = False
+    """Whether members that had started afresh were killed. The script is past its wait for them by then."""
+
+    @property
+    def has_changed_attempt(self) -> bool:
+        """Whether the tasks can't start from the top in this attempt any more."""
+        return self.has_changed_image or self.has_ended_servers
 
 
 @dataclass(frozen=True, slots=True)

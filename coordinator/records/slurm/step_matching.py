@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.commands import CommandDigests
 from cw_snapshot.coordinator.records.slurm import step_variables
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
@@ -23,31 +24,50 @@ def match_step(
 
     The other arguments describe the waiting step, as the fields of `WrappedTask` do.
     """
-    if number in record.starts:
+    if record.start_key(number) in record.starts:
         return
     inherited = record.inherited
-    if inherited:  # that digest has the variables of the submitting shell, so the number must do
-        variables = next((step.variables for step in record.resumable if step.step == number), variables)
+    namesakes = [step for step in _singles(record.resumable) if step.step == number]
+    if inherited and namesakes:  # that digest has the submitting shell's variables, so the number must do
+        variables = namesakes[0].variables
     saved = _best_saved_step(record, number, size, digests, variables)
     difference = saved and number != BATCH and other_variables(record, saved, each_variable or {})
     if saved and not difference:
         has_old_time = saved.digests.exact != digests.exact
         record.starts[number] = StepStartDecision("waiting", saved.id, has_old_time=has_old_time)
         return
-    # Without a `why`, the step replaces no saved one, which may yet come under another number.
-    why = ""
-    has_finished_before = _has_finished_before(record, digests, variables)
     before = "at its snapshot" if inherited else "before the requeue"
-    if saved and inherited:
-        record.starts[number] = StepStartDecision(
-            "anew", saved.id, f"step {number} {difference} than {before}"
-        )
-        return
-    if saved and saved.step == number:
+    gang = next((step for step in record.resumable if step.members and number in step.numbers), None)
+    is_replacing = namesakes and (inherited or not (gang and _may_have_probes(gang)))
+    if saved and (inherited or saved.step == number):
         why = f"step {number} {difference} than {before}"
-    elif any(step.step == number for step in record.resumable) and not has_finished_before:
+    elif is_replacing and not _has_finished_before(record, digests, variables):
         why = f"step {number} has another command, folder, environment or size than {before}"
-    record.starts[number] = StepStartDecision("anew", why=why)
+        saved = next((step for step in _unclaimed(record) if gang and step.step == number), None)
+    else:  # the step replaces no saved one, which may yet come under another number
+        why = ""
+        saved = None
+    record.starts[number] = StepStartDecision("waiting", saved.id if saved else "")
+    record.start_anew(number, why, OutcomeCause.CHANGED)
+
+
+def _may_have_probes(gang: ProtectedStep) -> bool:
+    """Return whether short steps have run between its members, as to ask a server whether it is ready. Their
+    number varies, so one may get a member's number. `passed_by` tells later if that was no probe.
+    """
+    numbers = sorted(map(int, gang.numbers))
+    return numbers[-1] - numbers[0] >= len(numbers)
+
+
+def _singles(steps: Iterable[ProtectedStep]) -> list[ProtectedStep]:
+    return [single for step in steps for single in step.singles]
+
+
+def _unclaimed(record: SlurmJobRecord) -> list[ProtectedStep]:
+    """Return the saved steps and members that no step of this attempt is to continue or replace."""
+    claimed_ids = {start.id for start in record.starts.values()}
+    singles = _singles(step for step in record.resumable if step.id not in claimed_ids)
+    return [step for step in singles if step.id not in claimed_ids]
 
 
 def other_variables(record: SlurmJobRecord, saved: ProtectedStep, each_variable: Mapping[str, str]) -> str:
@@ -57,9 +77,8 @@ def other_variables(record: SlurmJobRecord, saved: ProtectedStep, each_variable:
 
 
 def _has_finished_before(record: SlurmJobRecord, digests: CommandDigests, variables: str) -> bool:
-    finished = (
-        step for step in record.steps if (step.state, step.digests.exact) == ("finished", digests.exact)
-    )
+    steps = _singles(record.steps)
+    finished = (step for step in steps if (step.state, step.digests.exact) == ("finished", digests.exact))
     return any(record.inherited or step.variables == variables for step in finished)
 
 
@@ -83,10 +102,10 @@ def passed_by(record: SlurmJobRecord) -> list[ProtectedStep]:
 def _has_other_work(record: SlurmJobRecord, saved: ProtectedStep) -> bool:
     later = [
         step
-        for step in record.steps
+        for step in _singles(record.steps)
         if step.attempt > saved.attempt and step.adopted >= saved.wait.restarted_at and step.step != BATCH
     ]
-    repeated = {step.digests.without_times for step in record.steps if step not in later}
+    repeated = {step.digests.without_times for step in _singles(record.steps) if step not in later}
     return any(step.digests.without_times not in repeated for step in later)
 
 
@@ -94,21 +113,21 @@ def awaits_steps(record: SlurmJobRecord) -> bool:
     """Return whether a step may still come in this attempt that asks whether it resumes a saved one."""
     earlier = [step for step in record.steps if step.attempt < record.attempt and step.step != BATCH]
     finished = [step for step in earlier if step.state == "finished"]
-    return any(step.step not in record.starts for step in (*record.resumable, *finished[:1]))
+    asking = _singles((*record.resumable, *finished[:1]))
+    return any(record.start_key(step.step) not in record.starts for step in asking)
 
 
 def _best_saved_step(
     record: SlurmJobRecord, number: str, size: int, digests: CommandDigests, variables: str
 ) -> ProtectedStep | None:
-    claimed_ids = {start.id for start in record.starts.values()}
-    candidates = [step for step in record.resumable if step.id not in claimed_ids and step.size == size]
+    candidates = [step for step in _unclaimed(record) if step.size == size]
     # The same number is preferred, but not required: background steps get their numbers in any order.
     candidates.sort(key=lambda step: step.step != number)
     matches = [step for step in candidates if step.digests.exact == digests.exact]
 
     # If the job has only ever had step 0, there is no other to confuse it with. So its command may then
     # differ in a date or time, as in the name of the run.
-    recorded_numbers = {step.step for step in record.steps if step.step.isdecimal()}
+    recorded_numbers = {step.step for step in _singles(record.steps) if step.step.isdecimal()}
     if number == "0" and recorded_numbers == {"0"}:
         matches += [step for step in candidates if step.digests.without_times == digests.without_times]
 
@@ -120,10 +139,10 @@ def _may_be_another(record: SlurmJobRecord, saved: ProtectedStep, number: str, v
     """Return whether a waiting step with a saved one's command may be another step of the script."""
     steps_with_same_command = [
         step
-        for step in record.steps
+        for step in _singles(record.steps)
         # The earlier containers of a step are not other steps.
         if step.digests == saved.digests
-        and step is not saved
+        and step.id != saved.id
         and not (step.step == saved.step and step.container != saved.container)
     ]
     finished = [step for step in steps_with_same_command if step.state == "finished"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -16,6 +16,8 @@ from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.local_tasks import WrapperFacts
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.slurm.node import gang_places
+from cw_snapshot.coordinator.slurm.node.gang_places import GangPlace
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId, served_by
 
@@ -25,12 +27,15 @@ _TASKS_EACH_SECOND = 1000
 
 @dataclass(frozen=True, slots=True)
 class CallingTask:
+    """A task of a gang has the gang's name as its `step`, and its rank and size there in its `facts`."""
+
     settings: Settings
     peer: SocketPeer
     step: SlurmStepId
     daemon: int
     """The pid of its slurmstepd. Unlike the step's number, it differs after a requeue."""
     facts: WrapperFacts
+    unplaced: CallingTask | None = None
 
     @classmethod
     def of(cls, connection: socket.socket, settings: Settings) -> CallingTask:
@@ -46,7 +51,19 @@ class CallingTask:
         peer.confirm()
         if step is None or facts is None:
             raise UnknownPeerError()
-        return cls(settings, peer, step, daemon, facts)
+        return cls(settings, peer, step, daemon, facts).placed(gang_places.read(settings, daemon))
+
+    @property
+    def alone(self) -> CallingTask:
+        """The task with the step and rank that Slurm has given it."""
+        return self.unplaced or self
+
+    def placed(self, place: GangPlace) -> CallingTask:
+        own = self.alone
+        if not place.gang:
+            return own
+        facts = replace(own.facts, rank=place.first_rank + own.facts.rank, size=place.size)
+        return replace(own, step=SlurmStepId(own.step.job, place.gang), facts=facts, unplaced=own)
 
     @property
     def documents(self) -> SlurmDocuments:

@@ -10,6 +10,7 @@ repeats its question until the answer is final (docs/internals/slurm.md).
   in the end `resumed`, `anew` (start from the top) or `failed`.
 
 A job of `sbatch --snapshot-from` asks at its first start too, and fails in place of `anew` (`on_request.py`).
+The steps of a gang first wait for each other, and are one step from then on (`gang_start.py`).
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from cw_snapshot.coordinator.records.slurm.step_matching import match_step, othe
 from cw_snapshot.coordinator.records.store_check import last_check
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
-from cw_snapshot.coordinator.slurm.node import containers, finished_jobs, on_request
+from cw_snapshot.coordinator.slurm.node import containers, finished_jobs, gang_places, gang_start, on_request
 from cw_snapshot.coordinator.slurm.node.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.slurm.node.handlers import trees_of_task
 from cw_snapshot.coordinator.slurm.node.tasks import submission_of, wrapped_task
@@ -81,8 +82,8 @@ _restoring: set[int] = set()
 
 
 def answer(caller: CallingTask, waited: int) -> str:
-    """Return `wait`, `restoring`, `restored [LINE]`, `fail`, `enter CONTAINER [NAME]`, `start STEPS LINE`,
-    `start-as NAME STEPS LINE`, or `finished STATUS LINE`.
+    """Return `wait`, `restoring`, `afresh`, `restored [LINE]`, `fail`, `enter CONTAINER [NAME]`,
+    `start STEPS LINE`, `start-as NAME STEPS LINE`, or `finished STATUS LINE`.
 
     STEPS has the numbers of the steps that may resume, between commas, or is `-`. LINE is for the user.
 
@@ -90,7 +91,8 @@ def answer(caller: CallingTask, waited: int) -> str:
     :raises CwError: the store or Slurm is away. The task then asks again, until its own time is over.
     """
     # A step's tasks on this node share one answer. Rank 0 has its own, since it also starts the restorer.
-    key = (caller.daemon, caller.facts.rank == 0, caller.facts.container)
+    facts = caller.alone.facts
+    key = (caller.daemon, facts.rank == 0, facts.container, facts.state == "exited")
     seconds_left = caller.facts.wait_seconds - waited
     word = _answers.get(key, partial(_decide, caller, seconds_left), caller.poll_seconds)
     if caller.facts.container and word.startswith("restored"):
@@ -110,7 +112,7 @@ def _decide(caller: CallingTask, seconds_left: int) -> str:
     if caller.step.step == BATCH and not has_decision:
         return _begin_script(caller, record, seconds_left)
     if record:
-        return _follow_start(caller, record, seconds_left)
+        return _follow_start(caller.alone, record, seconds_left)
     request = on_request.request_of(caller)
     why = "the cluster store has lost its record"
     return f"{FAILS} {refusal_line(request, why)}" if request else "start -"
@@ -188,11 +190,9 @@ def _clear_the_way(caller: CallingTask, record: SlurmJobRecord) -> None:
 def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) -> str:
     """Answer from the step's recorded outcome. While there is none, rank 0 keeps a restorer running."""
     step = caller.step.step
-    documents = caller.documents
     if _has_outlived_attempt(caller, record):
         return _keep_from_starting(seconds_left)
-    is_first = caller.facts.rank == 0
-    if is_first and step not in record.starts:
+    if caller.facts.rank == 0 and record.start_key(step) not in record.starts:
         record = _match_with_saved(caller, record)
     record = _check_dates(caller, record)
     saved = record.awaited_container(step)
@@ -200,8 +200,17 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
         name = on_request.first_name(record) if step == BATCH else ""
         return f"enter {saved.container} {name}".rstrip()
     record = _check_container(caller, record)
+    record = gang_start.gather(caller, record, seconds_left)
+    word = gang_start.word_until_gathered(caller, record, seconds_left)
+    return word or _follow_outcome(gang_start.as_one_step(caller, record), record, seconds_left)
 
+
+def _follow_outcome(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) -> str:
+    step = caller.step.step
+    documents = caller.documents
     if step in record.starts:
+        if record.starts[step].gathered_at:
+            seconds_left = round(caller.facts.wait_seconds - runtime.time() + record.starts[step].gathered_at)
         seconds_left += round(record.starts[step].upgrade_seconds)
     has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
     if not has_restorer:
@@ -216,10 +225,11 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
         return on_request.refuse_step(caller, record, seconds_left) or _start_or_requeue(caller, record)
 
     needs_restorer = not has_restorer and caller.daemon not in _restoring
-    if is_first and needs_restorer:
+    if caller.facts.rank == 0 and needs_restorer:
         _restoring.add(caller.daemon)
         runtime.start_thread(_run_restorer, caller, seconds_left, name="restorer")
-    return "restoring" if has_restorer else "wait"
+    # A gang's first members have used up their own time.
+    return "restoring" if has_restorer or caller.unplaced else "wait"
 
 
 def _line_for_restore(record: SlurmJobRecord, step: str) -> str:
@@ -282,10 +292,11 @@ def _check_dates(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
     if step == BATCH or caller.facts.rank or caller.daemon in _restoring:
         return record
     start = record.starts.get(step)
-    task = wrapped_task(caller.peer.pid) if start and start.outcome == "waiting" else None
-    if not (start and task):
+    saved = record.awaited(step)
+    is_open = start and start.outcome == "waiting" and not start.has_arrived
+    task = wrapped_task(caller.peer.pid) if is_open else None
+    if not (start and saved and task):
         return record
-    saved = next(saved for saved in record.steps if saved.id == start.id)
     environment = environment_of(caller.peer.pid)
     has_old_date = start.has_old_time or saved.dates != task["dates"]
     # The digest of the variables leaves out those that are named like TMPDIR.
@@ -325,14 +336,15 @@ def _check_container(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRec
 
 def _start_or_requeue(caller: CallingTask, record: SlurmJobRecord) -> str:
     """Answer a task that is not resumed. What a failed restore has overwritten of a container's image can't
-    be brought back, so the job then starts from the top in its next attempt.
+    be brought back, nor can the servers that it has killed. The job then starts from the top in its next
+    attempt.
     """
     step = caller.step.step
-    if not record.needs_new_container(step):
+    if not record.needs_new_attempt(step):
         return _start(caller, record, "-")
     job = slurm_queue.single_job(caller.step.job) if caller.facts.rank == 0 else None
     if job and job.runs and job.attempt == record.attempt:
-        _log.info("Slurm job %s is requeued, since a restore has changed its containers", job.name)
+        _log.info("Slurm job %s is requeued, since its failed restore has changed its tasks", job.name)
         requeue(caller.documents, record, job)
     return "wait"
 
@@ -342,7 +354,9 @@ def _start(caller: CallingTask, record: SlurmJobRecord, steps: str) -> str:
     stored = give_up_saved_work(caller.documents, record, caller.step.step)
     if stored.attempt != record.attempt:
         return "wait"
-    line = line_for_start(stored, caller.step.step)
+    gang_places.forget(caller.settings, caller.daemon)
+    # Each member's first task would write it.
+    line = "" if caller.unplaced and caller.facts.rank else line_for_start(stored, caller.step.step)
     if not line:
         return f"start {steps}"
     _log.info("Slurm step %s: %s", caller.step, line)
@@ -360,8 +374,9 @@ def _put_back(caller: CallingTask, record: SlurmJobRecord) -> None:
     task = process_key(caller.peer.pid, caller.peer.starttime)
     for step in record.steps:
         if step.state == "abandoned" and step.attempt < record.attempt:
-            with dropping(OSError, CwError):
-                tell_job(RewoundFiles(step.id, step.folder, ROOT, of_account(record.uid)).give_back(), task)
+            for folder in dict.fromkeys(single.folder for single in step.singles):
+                with dropping(OSError, CwError):
+                    tell_job(RewoundFiles(step.id, folder, ROOT, of_account(record.uid)).give_back(), task)
     running = record.running
     unfinished = [step for step in record.steps if step.state != "finished" and step not in running]
     _put_back_checkpoints(caller, record, unfinished)
@@ -372,7 +387,8 @@ def _put_back_checkpoints(caller: CallingTask, record: SlurmJobRecord, steps: li
         with dropping(OSError, CwError):  # no reason to keep a job from starting
             job = ClusterJobStore.of(caller.settings).find(step.id)
             if job and job.restored_from:
-                moves = CheckpointMoves(step.id, [step.folder], job.command, ROOT, of_account(record.uid))
+                folders = [single.folder for single in step.singles]
+                moves = CheckpointMoves(step.id, folders, job.command, ROOT, of_account(record.uid))
                 tell_job(moves.put_back(), process_key(caller.peer.pid, caller.peer.starttime))
 
 

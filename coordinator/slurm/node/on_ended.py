@@ -30,7 +30,7 @@ def record_end(caller: CallingTask, wait_status: int, *, by_itself: bool) -> Non
 
     step = caller.step.step
     # A task that fails may have lost a peer with its node. If the script goes on, the runner sees that.
-    has_succeeded = by_itself and wait_status == 0 and caller.facts.rank == 0
+    has_succeeded = by_itself and wait_status == 0 and caller.alone.facts.rank == 0
     has_handled_signal = not by_itself and os.WIFEXITED(wait_status)
     may_outlast_rank_0 = not by_itself and caller.facts.rank > 0
     has_failed = by_itself and wait_status != 0 and not caller.facts.is_saved
@@ -55,7 +55,7 @@ def record_end(caller: CallingTask, wait_status: int, *, by_itself: bool) -> Non
         # Another rank may have got its signal first, and have told this one to stop.
         may_have_signal = save and save.state.notice.has_handler and not holds_signal(save.state, now)
         if has_succeeded and not may_have_signal:
-            stored.finish(step, has_other_ranks=caller.facts.size > 1)
+            stored.finish(step, has_other_ranks=caller.facts.size > 1, member=caller.alone.step.step)
         if has_failed:
             stored.note_failure(step)
         if may_outlast_rank_0:

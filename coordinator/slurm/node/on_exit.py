@@ -152,6 +152,11 @@ def _requeues_after_failed_launch(caller: CallingTask, record: SlurmJobRecord) -
 
 def _may_start_anew(caller: CallingTask, record: SlurmJobRecord) -> bool:
     """Return whether the failed task deserves a start from the top, as far as its own node can tell."""
+    # It may have given up on a server that waits for its gang, or that was killed for its restore.
+    awaited = (record.saved_for(key) for key, start in record.starts.items() if start.outcome != "anew")
+    gangs = [step for step in awaited if step and step.members and step in record.resumable]
+    if caller.step.step == BATCH and any(_would_have_restarted(caller, gang) for gang in gangs):
+        return True
     # A script may fail for any step that was resumed, also after that has finished.
     return any(
         OwnFailure(_is_on_trial(caller, record, number), _would_have_restarted(caller, step)).starts_anew
@@ -173,6 +178,8 @@ def _is_on_trial(caller: CallingTask, record: SlurmJobRecord, number: str) -> bo
     if start.outcome == "restoring" or runtime.time() <= start.trial_end:
         return True
     # What a task knows of its old allocation stays wrong, however late it first uses that.
+    if record.resumed_steps[number].may_miss_peer:
+        return True
     if number != caller.step.step:
         return False
     if number == BATCH:  # it may have given a step the old node's name, as in a file

@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_ou
 from cw_snapshot.coordinator.records.protection_switch import read_switch
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.local_tasks import AFRESH
 from cw_snapshot.coordinator.records.slurm.record_parts import RequeueCause
 from cw_snapshot.coordinator.records.slurm.saves import change_save
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
@@ -194,8 +195,8 @@ def note_unexplained_signal(caller: CallingTask, came_at: float) -> None:
 def may_be_saved(job: SqueueJob, record: SlurmJobRecord | None, step: str) -> bool:
     """Return False if a preempted job's step is known not to be protected, or has no grace time left."""
     reason = record.reasons.get(step) if record else None
-    # These two reasons are not final: the runner checks them again at a preemption.
-    has_lasting_obstacle = reason and reason.code not in ("no-agent", "tasks-ended")
+    # These reasons are not final: the runner checks them again at a preemption.
+    has_lasting_obstacle = reason and reason.code not in ("no-agent", "tasks-ended", "too-young")
     return job.runs and job.may_requeue and not has_lasting_obstacle
 
 
@@ -272,7 +273,7 @@ def _requeue_if_waiting(caller: CallingTask, record: SlurmJobRecord, job: Squeue
     """Requeue a job whose step still waits for its restore, and is about to die of its signal. That could end
     the job for good. The runner does the same, but its next look may come too late, or none may lead.
     """
-    is_waiting = caller.facts.state == "waiting" and record.resumable and not record.running
+    is_waiting = caller.facts.state in ("waiting", AFRESH) and record.resumable and not record.running
     if is_waiting and caller.facts.rank == 0:
         _requeue_before_restore(caller, record, job)
 

@@ -72,7 +72,8 @@ from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW, 
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments, restore_hold
 from cw_snapshot.coordinator.records.slurm.fleet_rules import seconds_until_down
 from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW, SlurmJobRecord
-from cw_snapshot.coordinator.records.slurm.record_parts import INHERITED, RequeueCause
+from cw_snapshot.coordinator.records.slurm.local_tasks import AFRESH
+from cw_snapshot.coordinator.records.slurm.record_parts import INHERITED, ProtectedStep, RequeueCause
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError
 from cw_snapshot.coordinator.recovery.resume.job import Interruption, ResumeOrder, resume_job
@@ -81,6 +82,7 @@ from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.coordinator.slurm.node.allocation import AllocationState, AllocationWatch
 from cw_snapshot.coordinator.slurm.node.containers import STARTING
+from cw_snapshot.coordinator.slurm.node.exchange import make_room
 from cw_snapshot.coordinator.slurm.node.replay import StepReplay, has_plan
 from cw_snapshot.coordinator.slurm.rules.old_trees import end_old_trees
 from cw_snapshot.coordinator.slurm.rules.other_jobs import as_folders, unrecorded_jobs
@@ -99,6 +101,7 @@ _log = logging.getLogger("cw_snapshot.coordinator.slurm.node.restorer")
 _BETWEEN_TRIES = 1.0
 _AFTER_FULL_DISK = 10.0
 _LONGEST_REASON = 600
+_WAITING = ("waiting", AFRESH)
 _UPGRADE_NOTED_EVERY = 5.0
 """How often the time for which an upgrade has held up the restore is written into the job's record."""
 
@@ -291,12 +294,13 @@ class StepRestorer:
         survey = surveys[name]
         self._logs = surveys[script_name].logs | survey.logs
         self._has_met_other_version = bool(survey.other_versions)
-        if any(self._has_yet_to_enter(task) for task in survey.tasks):
+        singles = zip(self._saved.singles, survey.singles, strict=True)
+        if any(_has_yet_to_enter(saved, task) for saved, single in singles for task in single.tasks):
             return replace(facts, obstacle="some of its tasks have not started their container")
         why = "" if self._may_have_trees else self._why_output_is_lost(survey, surveys[script_name])
         if why:
             return ruled_out(OutcomeCause.FILES_CHANGED, why)
-        if survey.reason or any(task["state"] != "waiting" for task in survey.tasks):
+        if survey.reason or any(task["state"] not in _WAITING for task in survey.tasks):
             return ruled_out(OutcomeCause.RESTORE_FAILED, "some of its tasks have not waited for a restore")
         if not survey.is_complete:
             if survey.silent:
@@ -305,7 +309,7 @@ class StepRestorer:
             return (
                 replace(facts, obstacle=why) if survey.tasks else ruled_out(OutcomeCause.RESTORE_FAILED, why)
             )
-        if self._saved.layout not in ("", survey.layout):
+        if _has_other_layout(self._saved, survey):
             return ruled_out(
                 OutcomeCause.CHANGED, "its tasks are spread over the nodes in another way than before"
             )
@@ -332,10 +336,6 @@ class StepRestorer:
             if 0 <= self._logs.get(path, -1) <= size:
                 return f"its script has emptied {path}, to which it appends its output"
         return ""
-
-    def _has_yet_to_enter(self, task: WrappedTask) -> bool:
-        number = task["container"]["number"] if "container" in task else 0
-        return number < self._saved.container and task["state"] in ("waiting", "started", STARTING)
 
     def _after_failure(self, facts: RestartFacts, error: CwError) -> RestartFacts:
         self._has_met_other_version = error.code == VersionDiffersError.code
@@ -397,6 +397,7 @@ class StepRestorer:
 
     def _is_left_out(self, commit: Commit) -> bool:
         is_other_runs = commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW
+        is_other_runs |= commit.incarnation < self._saved.first_incarnation
         return (
             is_other_runs or self._saved.leaves_out(commit) or commit.snapshot == self._saved.failed_snapshot
         )
@@ -408,7 +409,7 @@ class StepRestorer:
         name = f"{self._record.number}.{self._step}"
         question = {name: (self._record.uid, node_lists.parse(self._record.nodes))}
         survey = survey_steps(self._cluster, question)[name]
-        return not survey.is_complete or any(task["state"] != "waiting" for task in survey.tasks)
+        return not survey.is_complete or any(task["state"] not in _WAITING for task in survey.tasks)
 
     def _find_other_jobs(self, since: float) -> dict[str, JobFolders]:
         record = self._record
@@ -457,13 +458,14 @@ class StepRestorer:
             # A replay can skip a step that saved a checkpoint only if those files are still there.
             keeps_checkpoints=has_own_paths or has_plan(replay),
         )
-        executor = ClusterExecutor(
-            self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})
-        )
-        if any(task.get("has_writable_image") for task in survey.tasks):
-            request = replace(request, before_changes=self._note_changed_image)
+        cluster = self._cluster.only({*former_nodes, *survey.nodes})
+        executor = partial(ClusterExecutor, self._jobs, self._settings, survey.nodes, cluster)
         try:
-            report = restore(request, executor, repository, NoProgress())
+            if survey.members:
+                self._exchange_servers(survey, request, executor(), repository)
+            if any(task.get("has_writable_image") for task in survey.tasks):
+                request = replace(request, before_changes=partial(self._note_change, "has_changed_image"))
+            report = restore(request, executor(), repository, NoProgress())
         except RestoreInDoubtError:
             self._may_have_trees = True
             raise
@@ -479,13 +481,20 @@ class StepRestorer:
         self._replay = replay
         return report
 
-    def _note_changed_image(self) -> None:
+    def _exchange_servers(
+        self, survey: StepSurvey, request: RestoreRequest, executor: ClusterExecutor, repository: Repository
+    ) -> None:
+        """Kill what a gang's members have started afresh, unless a dry run refuses the snapshot. They then
+        run on, and the job starts from the top as its twin does.
+        """
+        if any(task["state"] == AFRESH for task in survey.tasks):
+            restore(replace(request, is_occupied=True), executor, repository, NoProgress(), plan_only=True)
+            self._note_change("has_ended_servers")
+        make_room(self._cluster, self._step, survey)
+
+    def _note_change(self, change: Literal["has_changed_image", "has_ended_servers"]) -> None:
         """Record this beforehand, since this process or an agent may die in the middle of the changes."""
-
-        def edit(stored: SlurmJobRecord) -> None:
-            stored.starts[self._step].has_changed_image = True
-
-        self._documents.change(self._record, edit)
+        self._documents.change(self._record, lambda stored: setattr(stored.starts[self._step], change, True))
 
     def _change_outcome(
         self, old: str, new: Literal["waiting", "restoring", "failed"], snapshot: str = ""
@@ -500,6 +509,19 @@ class StepRestorer:
 
         stored = self._documents.change(self._record, edit)
         return stored.attempt == self._record.attempt and stored.starts[self._step].outcome == new
+
+
+def _has_yet_to_enter(saved: ProtectedStep, task: WrappedTask) -> bool:
+    number = task["container"]["number"] if "container" in task else 0
+    return number < saved.container and task["state"] in ("waiting", "started", STARTING)
+
+
+def _has_other_layout(saved: ProtectedStep, survey: StepSurvey) -> bool:
+    pairs = list(zip(saved.singles, survey.singles, strict=True))
+    # Members that don't talk share no communicator, and Slurm places them in any order.
+    if any(member.is_called for member in saved.members):
+        pairs.append((saved, survey))
+    return any(step.layout not in ("", found.layout) for step, found in pairs)
 
 
 def _nodes_at_fault(error: CwError, survey: StepSurvey) -> set[str]:

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
-from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, connections_of_steps, survey_steps
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, survey_steps
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -45,7 +45,7 @@ from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, SaveResult, save_unchanged_job
 from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
-from cw_snapshot.coordinator.slurm.rules.connected_steps import connected_steps, stop_protecting
+from cw_snapshot.coordinator.slurm.rules.connected_steps import JobLinks, stop_protecting
 from cw_snapshot.coordinator.slurm.rules.notices import learn_terms
 from cw_snapshot.coordinator.slurm.rules.requeueing import JobRequeuer
 from cw_snapshot.errors import CwError
@@ -136,7 +136,7 @@ class StepSaver:
             edit = partial(SaveState.given_up, cause=OutcomeCause.TAKE_FAILED, evidence=why)
             change_save(self._documents, self._record, self._step.step, edit)
             return
-        if (self._job.preempted or self._record.warned_at) and self._gives_up_talking_steps():
+        if self._gives_up_talking_steps():
             return
 
         has_handler = bool(self._job.preempted) and any(task.get("has_handler") for task in survey.tasks)
@@ -187,15 +187,16 @@ class StepSaver:
         return False
 
     def _gives_up_talking_steps(self) -> bool:
-        """Leave the job to Slurm if its steps talk to each other. The runner may not have seen that yet."""
+        """Leave the job to Slurm if its steps can't be saved together. The runner may not have seen that."""
         record = self._record
-        if len(record.running) < 2:
-            return False
-        steps = {f"{record.number}.{step.step}": (record.uid, self._job.nodes) for step in record.running}
-        connections = connections_of_steps(self._cluster, steps)
-        evidence = connected_steps({name.partition(".")[2]: held for name, held in connections.items()})
+        numbers = [number for step in record.running for number in step.numbers]
+        links = JobLinks.ask(self._cluster, self._job, numbers)
+        with dropping(CwError):
+            self._documents.change_if_needed(record, links.enter_into)
+        is_ending = self._job.preempted or record.warned_at
+        evidence = links.why_apart(record, runtime.time()) if is_ending else ""
         if evidence:
-            self.change_save(lambda state: state.given_up(OutcomeCause.UNPROTECTED, f"its {evidence} talk"))
+            self.change_save(lambda state: state.given_up(OutcomeCause.UNPROTECTED, f"its {evidence}"))
             stop_protecting(self._documents, ClusterJobStore.of(self._settings), record, evidence)
         return bool(evidence)
 

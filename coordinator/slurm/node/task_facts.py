@@ -26,6 +26,7 @@ def task_of(pid: int, starttime: int, facts: WrapperFacts) -> WrappedTask:
         "is_saved": facts.is_saved,
         "tether": facts.tether,
         "gpu": facts.gpu,
+        "began": facts.began,
         "choice": facts.choice,
         "declined": sorted(opt_out.features_in(variables.get(opt_out.VARIABLE, ""))),
         "command": [] if facts.rank else facts.command,

@@ -1,4 +1,4 @@
-"""Finds the tasks of Slurm's steps on this node (`find`), and records them as trees (`adopt`).
+"""Finds the tasks of Slurm's steps on this node.
 
 Each step has a daemon on the node, slurmstepd, whose children are its tasks. A task that our Slurm plugin has
 wrapped is a chain: cw-task, then cw-reaper, then the user's command, which is the tree's root. The pid in a
@@ -15,29 +15,21 @@ from functools import partial
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.protocol.messages.slurm import (
-    AdoptTasksQuestion,
     SlurmTasksAnswer,
     SlurmTasksQuestion,
     StepOnNode,
     WrappedTask,
 )
-from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.directory import job_lock
-from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
-from cw_snapshot.coordinator.records.jobs.standbys import container_log, process_key
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.slurm.sbatch_line import SbatchSubmission, submission_in
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
-from cw_snapshot.coordinator.slurm.node import containers, obstacles, outputs, unwrapped
+from cw_snapshot.coordinator.slurm.node import containers, gang_places, obstacles, outputs, unwrapped
 from cw_snapshot.coordinator.slurm.node.handlers import has_handler, sessions_of, trees_of_task
 from cw_snapshot.coordinator.slurm.node.private_tmp import has_private_files
 from cw_snapshot.coordinator.slurm.node.task_facts import task_of
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import orphans, procfs
-from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, REAPER, SlurmStepId, served_by, uid_of
 
 _LONGEST_EVIDENCE = 300
@@ -111,6 +103,7 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
     children = []
     reason = None
     uses_tmp = has_private_files(daemon)
+    place = gang_places.read(settings, daemon)
     for child in orphans.living(procfs.children(daemon)):
         is_starting = procfs.read_stat(child).comm.startswith("slurmstepd")
         if is_starting or uid_of(child) != uid:
@@ -122,17 +115,19 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         if task is None:
             reason = reason or obstacles.of_unwrapped(child)
             continue
-        task["has_handler"] = has_handler(settings, task["rank"], task["pid"], task["starttime"])
+        tree = place.first_rank + task["rank"]
+        task["has_handler"] = has_handler(settings, tree, task["pid"], task["starttime"])
         task["uses_tmp"] = uses_tmp
         if is_batch:
             task["sessions"] = sessions_of(settings, task["rank"], task["pid"], task["starttime"])
         task = _with_container(task)
-        if task["state"] == "waiting":
+        if task["state"] in ("waiting", local_tasks.AFRESH):
             task["has_own_paths"] = containers.has_own_paths(task["pid"])
             task["has_writable_image"] = containers.has_writable_image(task["pid"])
         if task["rank"] == 0:
-            for view in trees_of_task(settings, 0, task["pid"], task["starttime"]):
+            for view in trees_of_task(settings, tree, task["pid"], task["starttime"]):
                 task["job"] = view.record.id
+                task["gang"] = place.gang
         tasks.append(task)
         # Check only the first task: those of a node are alike, and each check costs time.
         is_running = task["state"] == "started" and not task["is_saved"]
@@ -166,9 +161,9 @@ def _with_outputs(
 
 def _obstacle_of(task: WrappedTask, *, is_batch: bool) -> UnprotectedReason | None:
     if "container" not in task:
-        return obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=is_batch)
+        return obstacles.of_wrapped(task["pid"], root_of(task), is_batch=is_batch)
     outside = obstacles.around_container(task["container"]["outer"], task["pid"], is_batch=is_batch)
-    return outside or obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=False)
+    return outside or obstacles.of_wrapped(task["pid"], root_of(task), is_batch=False)
 
 
 def _with_container(outer: WrappedTask) -> WrappedTask:
@@ -223,48 +218,8 @@ def wrapped_task(pid: int) -> WrappedTask | None:
     return task_of(pid, process.starttime, facts)
 
 
-def _root_of(task: WrappedTask) -> int:
+def root_of(task: WrappedTask) -> int:
     children = orphans.children_by_age(task["pid"])
     if not (children and procfs.is_running(task["pid"], task["starttime"])):
         raise procfs.ProcessGoneError(pid=task["pid"])
     return children[0]
-
-
-def adopt(_node: str, settings: Settings, question: AdoptTasksQuestion) -> NoAnswer:
-    """Record running tasks as the trees of a job.
-
-    :raises ProcessGoneError: a task has ended.
-    """
-    with audit.action(settings, "run", job=question["job"], owner=question["owner"], who={"via": "policy"}):
-        for task in question["tasks"]:
-            _record(task, question, settings)
-            local_tasks.leave_mark(task["pid"], local_tasks.ADOPTED)
-            if "container" in task:  # after the inner one, for `later_container`
-                local_tasks.leave_mark(task["container"]["outer"], local_tasks.ADOPTED)
-    return {}
-
-
-def _record(task: WrappedTask, question: AdoptTasksQuestion, settings: Settings) -> None:
-    job = question["job"]
-    store = tree_store(settings.state_dir, task["rank"])
-    key = process_key(task["pid"], task["starttime"])
-    if store.knows(job) and store.find(job).record.standby == key:
-        return
-    root = procfs.ns_pid(_root_of(task))  # Apptainer or a resumed script may have a pid namespace
-    with job_lock(store.lock_path(job), job):
-        _, folder = store.next_incarnation(job)
-        record = new_record(
-            job,
-            0,
-            LaunchedTree(task["pid"], task["starttime"], root),
-            root=root,
-            command=(task.get("container") or task)["command"],
-            folder=(task.get("container") or task)["folder"],
-            log=container_log(folder),
-            status=folder / "status.json",
-            labels=question["labels"],
-            owner=question["owner"],
-            standby=key,
-        )
-        store.save(record)
-    start_watcher(store, record, settings, {}, gpu=task["gpu"])

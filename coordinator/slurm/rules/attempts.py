@@ -120,7 +120,7 @@ class AttemptTracker:
             return enter_attempt(self._settings, self._documents, record, job)
         # A step may have died of the signal of a notice, and must resume from its last snapshot.
         if job.preempted or record.warned_at:
-            earlier = {step.id for step in record.current if step.absence}
+            earlier = {part.id for step in record.current for part in (step, *step.members) if part.absence}
             missing = MissingSteps(ended_ids=earlier.intersection(missing.ended_ids))
         self.stop(step for step in record.running if step.id in missing.ids)
 

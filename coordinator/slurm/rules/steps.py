@@ -28,7 +28,7 @@ class MissingSteps:
 
     ids: Collection[str] = ()
     ended_ids: Collection[str] = ()
-    """Those that the batch script has seen end."""
+    """Those that the batch script has seen end. Both may have members of a gang whose others run on."""
     has_new_agent: bool = False
     """Whether one of the job's agents has just started, so that its node may have rebooted."""
 
@@ -39,6 +39,11 @@ class MissingSteps:
             elif step.id in self.ids and step.absence != "lost":
                 # At the first look, the script may just have exited, and Slurm be about to hear of that.
                 step.absence = "lost" if step.absence == "missing" and self.has_new_agent else "missing"
+            for member in step.members:
+                if member.id in self.ended_ids:
+                    member.state = "finished"
+                if member.id in (*self.ids, *self.ended_ids):
+                    step.absence = step.absence or "ending"
 
 
 NONE_MISSING = MissingSteps()
@@ -51,10 +56,11 @@ def steps_of_fleet(store: ClusterStore, cluster: Cluster, records: Iterable[Slur
 
     # A step may have been restored before its nodes have reported it, and the store may have lost a report.
     missing = {
-        f"{record.number}.{step.step}": (record.uid, nodes)
+        f"{record.number}.{number}": (record.uid, nodes)
         for record, nodes in attempts
         for step in record.on_nodes
-        if step.step != BATCH and step.step not in steps.of_job(record.number, nodes)
+        for number in step.numbers
+        if number != BATCH and number not in steps.of_job(record.number, nodes)
     }
     surveys = survey_steps(cluster, missing) if missing else {}
     for name, survey in surveys.items():
@@ -73,8 +79,9 @@ def missing_steps(
             continue
         nodes = node_lists.parse(record.nodes)
         present = steps.of_job(record.number, nodes)
-        remaining_ids = {step.id for step in record.on_nodes if step.step in (*present, BATCH)}
-        gone = [step for step in record.current if step.id not in remaining_ids]
+        remaining = [step for step in record.on_nodes if not {*present, BATCH}.isdisjoint(step.numbers)]
+        gone = [step for step in record.current if step not in remaining]
+        gone += [member for step in remaining for member in step.members if member.step not in present]
         if gone:
             affected[f"{record.number}.{BATCH}"] = (record, nodes, gone)
     questions = {name: (record.uid, nodes) for name, (record, nodes, _) in affected.items()}
@@ -85,7 +92,9 @@ def missing_steps(
         has_new_agent = steps.has_new_agent(nodes, max(record.started, runtime.time() - _NOTICED_WITHIN))
         has_gone_on = _has_gone_on(scripts[name], has_new_agent=has_new_agent)
         present = steps.of_job(record.number, nodes)
+        members = [member for step in record.current for member in step.members]
         ended_ids = [step.id for step in gone if has_gone_on or _has_later_step(record, step, present)]
+        ended_ids += [step.id for step in gone if step in members and step.absence == "ending"]
         missing[record.number] = MissingSteps([step.id for step in gone], ended_ids, has_new_agent)
     return missing
 
@@ -102,7 +111,7 @@ def _has_gone_on(script: StepSurvey, *, has_new_agent: bool) -> bool:
 
 def _has_later_step(record: SlurmJobRecord, step: ProtectedStep, present: Iterable[str]) -> bool:
     """Return whether the script has started another step since. One that is known has run beside this one."""
-    known = {other.step for other in record.current}
+    known = {number for other in record.current for number in other.numbers}
     known |= {number for number, reason in record.reasons.items() if reason.code != "no-agent"}
     numbers = [int(number) for number in present if number.isdecimal() and number not in known]
     return step.step.isdecimal() and any(number > int(step.step) for number in numbers)

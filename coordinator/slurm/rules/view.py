@@ -10,7 +10,13 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 
-from cw_snapshot.coordinator.policy.fleet.reasons import CHANGING_COMMAND, OBSERVED, SLURM_TEXTS, STEPS_TALK
+from cw_snapshot.coordinator.policy.fleet.reasons import (
+    CHANGING_COMMAND,
+    OBSERVED,
+    OF_SIDE_STEPS,
+    SLURM_TEXTS,
+    STEPS_TALK,
+)
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView, WaitingJob
 from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord, stopped_kinds
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms, ProtectionFacts, TakeStatus
@@ -22,8 +28,6 @@ from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
-
-_SIDE_STEP_REASONS = ("no-plugin", "terminal", "opted-out", "input")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +141,8 @@ def _takes_of(record: SlurmJobRecord, statuses: Sequence[JobSnapshotStatus]) -> 
     for step in record.running:
         # A step that no policy takes yet would be lost, however well the job's others are protected.
         known = takes.get(step.id, TakeStatus(step.id, has_snapshot=False))
-        has_snapshot = known.has_snapshot or bool(step.requested_snapshot and step.id in takes)
+        has_snapshot = known.has_snapshot and known.newest_at >= step.regrouped_at
+        has_snapshot |= bool(step.requested_snapshot and step.id in takes)
         takes[step.id] = replace(
             known, has_snapshot=has_snapshot, has_handler=step.has_handler, uses_tmp=step.uses_tmp
         )
@@ -165,14 +170,14 @@ def objection_to(
         return next((reason for reason in step_reasons if reason.code == STEPS_TALK), None)
     # A side step does not count. It may have been started from outside, to look at the job.
     return by_slurms_facts(job, fleet) or next(
-        (reason for reason in step_reasons if reason.code not in _SIDE_STEP_REASONS), None
+        (reason for reason in step_reasons if reason.code not in OF_SIDE_STEPS), None
     )
 
 
 def _objection_to_observed(record: SlurmJobRecord) -> UnprotectedReason:
     """The same steps count as for a job that is taken. The script has the reason for all steps that talk."""
     for step, reason in record.reasons.items():
-        counts = step != BATCH and reason.code not in (*_SIDE_STEP_REASONS, OBSERVED)
+        counts = step != BATCH and reason.code not in (*OF_SIDE_STEPS, OBSERVED)
         if counts or reason.code == STEPS_TALK:
             return reason
     return UnprotectedReason(OBSERVED)

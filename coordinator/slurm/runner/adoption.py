@@ -8,23 +8,24 @@ job between requeues. After each poll of Slurm's queue, `StepAdopter.look`:
 
 1. Chooses the steps that are not adopted, finished or refused for good (`_steps_to_ask`).
 2. Asks the agents of their nodes for their tasks. The answers about one step are its survey.
-3. Adopts each step whose tasks all run, or records a code of `fleet/reasons.py` against it (`_review`).
+3. Records a code of `fleet/reasons.py` against each step that can't be protected (`_review`).
+4. Adopts the others, each as a job of its own or as a member of a gang (`_protect`).
 
 `SlurmJobRecord` describes Slurm's job with all its steps, and `ClusterJob` our job for one step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from itertools import count, islice
 
 from cw_snapshot.coordinator.cluster import mirrors
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
-from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME, StepSurvey, survey_steps
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, survey_steps
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
 from cw_snapshot.coordinator.policy.fleet import reasons
@@ -34,33 +35,37 @@ from cw_snapshot.coordinator.protocol.lifecycle.protection import fault_among
 from cw_snapshot.coordinator.protocol.lifecycle.start import StartAnew
 from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step, with_same_step
-from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_ADOPT, AdoptTasksQuestion
+from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.shared_commands import shared_command
-from cw_snapshot.coordinator.records.slurm import step_variables
+from cw_snapshot.coordinator.records.slurm import gangs, step_variables
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, id_prefix, step_digests
-from cw_snapshot.coordinator.records.slurm.record_parts import ProtectedStep
+from cw_snapshot.coordinator.records.slurm.record_parts import ProtectedStep, numbers_in
 from cw_snapshot.coordinator.records.slurm.starts_anew import count_starts_anew
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.slurm.rules.attempts import AttemptTracker
+from cw_snapshot.coordinator.slurm.rules.connected_steps import JobLinks
 from cw_snapshot.coordinator.slurm.rules.view import observed_steps
 from cw_snapshot.coordinator.slurm.runner import containers
+from cw_snapshot.coordinator.slurm.runner.regrouping import GangChanger, needs_regrouping, record_trees
 from cw_snapshot.coordinator.slurm.runner.unasked_starts import note_adoption, note_start
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _ASK_AGAIN_SECONDS = 20
+_ABOUT_TO_JOIN = UnprotectedReason("too-young")
 _TRANSIENT_REASONS = (
     *reasons.OF_OUTPUT,
     "no-agent",
     reasons.BETWEEN_STEPS,
     "tasks-ended",
     "too-many",
+    _ABOUT_TO_JOIN.code,
     "own-wrapper",
     "container",
     "container-fuse",
@@ -115,7 +120,11 @@ class StepAdopter:
         }
         active = self._jobs.listed()
         steps_to_ask = [(selected, list(self._steps_to_ask(selected, active))) for selected in selected_jobs]
-        jobs_to_review = [(selected, steps) for selected, steps in steps_to_ask if steps]
+        jobs_to_review = [
+            (selected, steps)
+            for selected, steps in steps_to_ask
+            if steps or needs_regrouping(selected.record)
+        ]
 
         questions: dict[str, tuple[int, Sequence[str]]] = {}
         for selected, steps in jobs_to_review:
@@ -130,6 +139,10 @@ class StepAdopter:
 
         def review_job(selected: SelectedJob, steps: Sequence[str]) -> None:
             script = surveys[f"{selected.job.number}.{BATCH}"]
+            for gang in needs_regrouping(selected.record):
+                with isolate_job_errors(gang.id, self._log), dropping(BusyError):
+                    selected.record = self._regroup(selected, gang, [], cluster) or selected.record
+            protectable = {}
             for step in steps:
                 name = f"{selected.job.number}.{step}"
                 _add_output_of_script(surveys[name], script)
@@ -139,7 +152,10 @@ class StepAdopter:
                     if step != BATCH and (surveys[name].tasks or script.reason):
                         self._note_start(selected, BATCH, script, cluster)
                         self._abandon_script(selected)
-                    self._review(selected, step, surveys[name], cluster, prefix + name)
+                    if self._review(selected, step, surveys[name], cluster):
+                        protectable[step] = surveys[name]
+            with isolate_job_errors(f"{selected.job.name} of Slurm", self._log):
+                self._protect(selected, protectable, cluster, f"{prefix}{selected.job.number}.")
 
         with runtime.thread_pool(_JOBS_AT_ONCE) as pool:
             for selected, steps in jobs_to_review:
@@ -155,6 +171,8 @@ class StepAdopter:
         finished = _steps_that_are_over(record)
         # One more than the limit, so that the excess gets reported.
         steps = list(selected.steps)[: reasons.MOST_STEPS_AT_ONCE + 1]
+        gang_names = {number: step.step for step in record.current for number in step.numbers}
+        steps = list(dict.fromkeys(gang_names.get(number, number) for number in steps))
         has_adopted_srun_step = any(step != BATCH for step in job_id_by_step)
         is_starting = 0 <= runtime.time() - selected.job.started < _SCRIPT_START_SECONDS
         if not has_adopted_srun_step and (selected.job.preempted or not is_starting):
@@ -165,40 +183,112 @@ class StepAdopter:
             reason = record.reasons.get(step)
             # This is the last chance to adopt a step: the job is preempted, and its final take has not begun.
             is_urgent = selected.job.preempted and not record.save
-            is_due = is_urgent or f"{record.number}.{step}" not in self._asked_at
+            is_due = is_urgent or reason == _ABOUT_TO_JOIN or f"{record.number}.{step}" not in self._asked_at
             may_be_protectable = not reason or (reason.code in _TRANSIENT_REASONS and is_due)
             if may_be_protectable:
                 yield step
 
-    def _review(
-        self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, name: str
-    ) -> None:
-        """Act on what a step's nodes have answered: adopt the step, or record why it is not protected."""
+    def _review(self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster) -> bool:
+        """Return whether a step is to be adopted now. If it can't be protected, record why."""
         # The step is adopted already. It only remains to see whether a take has stopped it.
         if any(running_step.step == step for running_step in selected.record.running):
             if any(task["is_saved"] for task in survey.tasks):
                 selected.stopped_steps.add(step)
-            return
+            return False
         # The restorer records a step that it resumes. But the cluster's store may have lost that.
-        known_id = survey.tasks[0].get("job", "") if survey.tasks else ""
-        states = ("started", "restored") if known_id else ("started",)
+        states = ("started", "restored") if _known_id(survey) else ("started",)
         if any(task["state"] not in states for task in survey.tasks):
-            return
+            return False
         self._note_start(selected, step, survey, cluster)
         survey = survey.if_wrapped if selected.rule.mode == "observe" else survey
         reason = self._why_not_adopted(selected, step, survey)
         if not reason and containers.is_before_saved(selected.record, step, survey, selected.job.nodes):
-            return
-
-        def note_reason(stored: SlurmJobRecord) -> None:
-            assert reason is not None
-            stored.reasons[step] = reason
-            stored.unknown = sorted({*stored.unknown, *survey.unknown})
-
+            return False
         if reason:
-            selected.record = self._documents.change_if_needed(selected.record, note_reason)
-        elif survey.is_complete:
-            self._adopt(selected, step, survey, cluster, known_id or self._unused_id(selected.record, name))
+            self._note_reason(selected, step, reason, survey.unknown)
+        return survey.is_complete and not reason
+
+    def _note_reason(
+        self, selected: SelectedJob, step: str, reason: UnprotectedReason, unknown: Collection[str] = ()
+    ) -> None:
+        def note_reason(stored: SlurmJobRecord) -> None:
+            stored.reasons[step] = reason
+            stored.unknown = sorted({*stored.unknown, *unknown})
+
+        selected.record = self._documents.change_if_needed(selected.record, note_reason)
+
+    def _protect(
+        self, selected: SelectedJob, surveys: Mapping[str, StepSurvey], cluster: Cluster, prefix: str
+    ) -> None:
+        """Adopt these steps. All that join one gang do so at once.
+
+        :param prefix: how the ids of the job's steps begin.
+        """
+
+        def adopt_alone(step: ProtectedStep) -> None:
+            job_id = step.id or self._unused_id(selected.record, prefix + step.step)
+            self._adopt(selected, replace(step, id=job_id), surveys[step.step], cluster)
+
+        running = [number for step in selected.record.running for number in step.numbers if surveys]
+        links = JobLinks.ask(cluster, selected.job, {*running, *surveys} - {BATCH})
+        selected.record = self._documents.change_if_needed(selected.record, links.enter_into)
+        joiners: dict[str, list[ProtectedStep]] = {}
+        for number, survey in surveys.items():
+            # The script's own adoption may have been given up since, for a step of this look.
+            if number == BATCH and len(surveys) > 1:
+                continue
+            step = _new_adopted_step(selected, number, survey)
+            links.describe(step)
+            partner = gangs.partner_of(selected.record, step) if number != BATCH else None
+            if partner and (partner.id == step.id or survey.tasks[0]["state"] == "started"):
+                joiners.setdefault(partner.id, []).append(step)
+            elif not self._adopts_lost_gang(selected, survey, cluster):
+                adopt_alone(step)
+        for partner in [step for step in selected.record.running if step.id in joiners]:
+            new = [step for step in joiners[partner.id] if step.step not in partner.numbers]
+            if new and not self._join(selected, partner, new, cluster):
+                for step in new:
+                    adopt_alone(step)
+
+    def _join(
+        self, selected: SelectedJob, partner: ProtectedStep, new: Sequence[ProtectedStep], cluster: Cluster
+    ) -> bool:
+        """Return False if the new steps are to be a job each."""
+        try:
+            record = self._regroup(selected, partner, new, cluster)
+        except BusyError:
+            if selected.job.preempted:
+                return False
+            for step in new:
+                self._note_reason(selected, step.step, _ABOUT_TO_JOIN)
+            return True
+        if record:
+            selected.record = note_adoption(self._documents, cluster, selected.job, record)
+        return record is not None
+
+    def _regroup(
+        self, selected: SelectedJob, step: ProtectedStep, new: Sequence[ProtectedStep], cluster: Cluster
+    ) -> SlurmJobRecord | None:
+        changer = GangChanger(self._documents, self._jobs, cluster, selected.job.nodes)
+        record = changer.regroup(selected.record, step, new)
+        for gang in record.running if record else ():
+            if gang.id == step.id:
+                self._log(f"{gang.id}: has the steps {', '.join(gang.numbers)} now")
+        return record
+
+    def _adopts_lost_gang(self, selected: SelectedJob, survey: StepSurvey, cluster: Cluster) -> bool:
+        """Return whether a step is in a gang that only its nodes know, and adopt all of that again."""
+        name = survey.tasks[0].get("gang")
+        if not name or any(step.id == _known_id(survey) for step in selected.record.steps):
+            return False
+        job = selected.job
+        whole = survey_steps(cluster, {f"{job.number}.{name}": (job.uid, job.nodes)})[f"{job.number}.{name}"]
+        if whole.is_complete:
+            members = zip(numbers_in(name), whole.members, strict=True)
+            first, *others = (_new_adopted_step(selected, number, member) for number, member in members)
+            gang = gangs.regrouped(selected.record, first, others)
+            self._adopt(selected, gang, whole, cluster)
+        return True
 
     def _why_not_adopted(
         self, selected: SelectedJob, step: str, survey: StepSurvey
@@ -249,29 +339,17 @@ class StepAdopter:
         return min(times)
 
     def _adopt(
-        self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, job_id: str
+        self, selected: SelectedJob, protected_step: ProtectedStep, survey: StepSurvey, cluster: Cluster
     ) -> None:
         """Have the agents adopt the step's tasks as trees. Then record our job, and last the step."""
+        step = protected_step.step
+        job_id = protected_step.id
         first_task = survey.tasks[0]
         owner = of_uid(selected.job.uid)
         gpu = selected.rule.gpu and first_task["gpu"]
         labels = selected.job.labels | {UNCHANGED_LABEL: "yes"} | opt_out.as_labels(first_task["declined"])
         labels = as_fleet_job(labels) if gpu else labels
-        labels |= _hook_labels(survey, selected.rule)
-        questions = {
-            node: AdoptTasksQuestion(job=job_id, tasks=[], owner=owner, labels=labels)
-            for node in survey.nodes
-        }
-        for node, task in survey.placed:
-            questions[node]["tasks"].append(task)
-        with cluster.connect(list(questions)) as clients:
-            requests = {node: (clients[node], questions[node]) for node in clients}
-            answers_of(ask_each(SLURM_ADOPT, requests, 2 * ANSWER_TIME))  # raises if a node has failed
-
-        protected_step = new_step(selected.job, step, survey, job_id)
-        protected_step.layout = survey.layout if gpu else ""
-        protected_step.declines_recovery = "recover" in first_task["declined"]
-        protected_step.has_hook = wants_same_step(labels)
+        labels |= _hook_labels(survey, selected.rule) if protected_step.has_hook else {}
         if "job" in first_task:
             protected_step.adopted = self._first_start(selected.record, job_id)
         record = ClusterJob(
@@ -288,6 +366,7 @@ class StepAdopter:
             should_run=True,
             folder=protected_step.folder,
         )
+        record_trees(cluster, record, step, survey)
         if first_task["state"] == "started":  # `cluster import` rebuilds the record of a restored job
             with self._jobs.lock(job_id):
                 self._jobs.save(record)
@@ -302,6 +381,20 @@ class StepAdopter:
         selected.record = self._documents.change(selected.record, add)
         count_starts_anew(self._documents.store, selected.record)
         selected.record = note_adoption(self._documents, cluster, selected.job, selected.record)
+
+
+def _known_id(survey: StepSurvey) -> str:
+    """Return the id under which a step's nodes have recorded its trees; empty if they have not."""
+    return survey.tasks[0].get("job", "") if survey.tasks else ""
+
+
+def _new_adopted_step(selected: SelectedJob, number: str, survey: StepSurvey) -> ProtectedStep:
+    first_task = survey.tasks[0]
+    step = new_step(selected.job, number, survey, _known_id(survey))
+    step.layout = survey.layout if selected.rule.gpu and first_task["gpu"] else ""
+    step.declines_recovery = "recover" in first_task["declined"]
+    step.has_hook = wants_same_step(_hook_labels(survey, selected.rule))
+    return step
 
 
 def _hook_labels(survey: StepSurvey, rule: FleetRule) -> dict[str, str]:
@@ -321,6 +414,7 @@ def new_step(job: SqueueJob, step: str, survey: StepSurvey, job_id: str) -> Prot
         size=first_task["size"],
         digests=step_digests(step, first_task["folder"], first_task["command"], job.nodes),
         adopted=runtime.time(),
+        began=first_task["began"],
         folder=first_task["folder"],
         variables=first_task["variables"],
         dates=first_task["dates"],
@@ -357,13 +451,22 @@ def give_up_step(
         stored.end_step(step.id, "abandoned")
         if anew and lost:
             lost[0].rule_out(anew)
-        stored.reasons[step.step] = reason
+        stored.reasons |= dict.fromkeys(step.numbers, reason)
 
     record = documents.change(record, edit)
     job = jobs.find(step.id)
     if job and not job.stopped and all(other.id != step.id for other in record.unfinished):
         jobs.mark_stopped(job)
     return record
+
+
+def give_up_to_join(
+    documents: SlurmDocuments, jobs: ClusterJobStore, record: SlurmJobRecord, step: ProtectedStep, gang: str
+) -> None:
+    """End the job of a step that talks to another, so that the next look adds it to that one's gang."""
+    joins = dict.fromkeys(step.numbers, gang)
+    record = documents.change(record, lambda stored: stored.joins.update(joins))
+    give_up_step(documents, jobs, record, step, _ABOUT_TO_JOIN)
 
 
 def _steps_that_are_over(record: SlurmJobRecord) -> set[str]:
@@ -427,7 +530,9 @@ def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> Un
     script_obstacle = _why_script_waits(selected) if step == BATCH else None
     if script_obstacle:
         return script_obstacle
-    others = len(record.running) + len(set(observed_steps(record)) - {step})
+    others = sum(len(running.numbers) for running in record.running) + len(
+        set(observed_steps(record)) - {step}
+    )
     has_too_many_steps = len(record.steps) >= reasons.MOST_STEPS or others >= reasons.MOST_STEPS_AT_ONCE
     if has_too_many_steps or len(survey.tasks) > reasons.MOST_TASKS:
         return UnprotectedReason("too-many")

@@ -3,7 +3,7 @@
 - A handler for SIGTERM, which doubles the grace time that the step's save needs.
 - Files in a private /tmp, which Slurm may delete during that save.
 - A connection to Slurm's MPI server, which a requeue replaces. Such a step is left to run as without us.
-- A TCP connection to another step, or to the batch script (`rules/connected_steps.py`).
+- A link to another step, or to the batch script (`rules/connected_steps.py`).
 - A value in its command that the next attempt would not repeat (`rules/forecast.py`), such as a date.
 
 Steps that are only observed get the last two checks too. `adoption.py` keeps looking for their MPI.
@@ -11,15 +11,15 @@ Steps that are only observed get the last two checks too. `adoption.py` keeps lo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, connections_of_steps, survey_steps
+from cw_snapshot.coordinator.cluster.slurm_steps import StepLinks, StepSurvey, links_of_steps, survey_steps
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.policy.fleet.reasons import CHANGING_COMMAND, MPI
+from cw_snapshot.coordinator.policy.fleet.reasons import CHANGING_COMMAND, MPI, OF_SIDE_STEPS
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import StartAnew
@@ -28,11 +28,11 @@ from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
-from cw_snapshot.coordinator.slurm.rules.connected_steps import connected_steps, had_snapshot, stop_protecting
+from cw_snapshot.coordinator.slurm.rules.connected_steps import JobLinks, had_snapshot, stop_protecting
 from cw_snapshot.coordinator.slurm.rules.dated_names import script_of
 from cw_snapshot.coordinator.slurm.rules.forecast import LONGEST_SCRIPT, why_not_resumed
 from cw_snapshot.coordinator.slurm.rules.view import observed_steps
-from cw_snapshot.coordinator.slurm.runner.adoption import SelectedJob, give_up_step, new_step
+from cw_snapshot.coordinator.slurm.runner.adoption import SelectedJob, give_up_step, give_up_to_join, new_step
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _LONGEST_WAIT = 300.0
@@ -46,11 +46,11 @@ _Questions = dict[str, tuple[int, Sequence[str]]]
 @dataclass(slots=True)
 class _Review:
     steps: frozenset[tuple[str, int]]
-    """The id and the attempt of each running step; the number in place of the id of an observed one."""
+    """The id, number and attempt of each running step. An observed one has no id."""
     changed_at: float
     due_at: float = 0
-    of_script: Set[str] = field(default_factory=set)
-    """The batch script's connections at the last review."""
+    of_script: StepLinks = field(default_factory=StepLinks)
+    """The batch script's links at the last review."""
 
 
 class StepReviewer:
@@ -110,9 +110,11 @@ class StepReviewer:
                 uses_tmp[step.id] = any(task.get("uses_tmp") for task in survey.tasks)
             if script is not None and survey.is_complete:
                 nodes = selected.job.nodes
-                forecasts[step.id] = why_not_resumed(
-                    record, step, survey.tasks[0], script, nodes, runtime.time()
+                whys = (
+                    why_not_resumed(record, single, found.tasks[0], script, nodes, runtime.time())
+                    for single, found in zip(step.singles, survey.singles, strict=True)
                 )
+                forecasts[step.id] = next(filter(None, whys), "")
 
         def note(stored: SlurmJobRecord) -> None:
             for step in stored.running:
@@ -155,7 +157,7 @@ class StepReviewer:
         reviews = {}
         due: list[SelectedJob] = []
         for selected in selected_jobs:
-            steps = frozenset((step.id, step.attempt) for step in selected.record.running)
+            steps = frozenset((f"{step.id} {step.step}", step.attempt) for step in selected.record.running)
             steps |= {(number, selected.job.attempt) for number in observed_steps(selected.record)}
             # A job that is about to lose its nodes is its saver's.
             if not steps or selected.job.preempted or selected.record.save:
@@ -176,28 +178,55 @@ class StepReviewer:
             f"{selected.job.number}.{BATCH}": (selected.job.uid, [selected.job.batch_host])
             for selected in due
         }
-        of_scripts = connections_of_steps(cluster, scripts)
+        of_scripts = links_of_steps(cluster, scripts)
         suspects = []
+        questions: _Questions = {}
         for selected in due:
-            review = self._reviews[selected.job.number]
-            of_script = of_scripts[f"{selected.job.number}.{BATCH}"]
-            # A script's single request, as for a server's health, must not cost the job its protection.
-            lasting = of_script & review.of_script
-            review.of_script = of_script
-            if lasting or len(review.steps) > 1:
-                suspects.append((selected, lasting))
-
-        of_steps = connections_of_steps(cluster, _questions([selected for selected, _ in suspects]))
-        for selected, lasting in suspects:
             job = selected.job
-            connections = {
-                number: of_steps.get(f"{job.number}.{number}", set()) for number in _numbers(selected.record)
-            }
-            evidence = connected_steps({**connections, BATCH: lasting})
-            if evidence:
-                self._log(f"Slurm job {job.name}: no longer protected, since its {evidence} are connected")
-                with isolate_job_errors(f"{job.name} of Slurm", self._log):
-                    stop_protecting(self._documents, self._jobs, selected.record, evidence)
+            review = self._reviews[job.number]
+            lasting = _lasting(review.of_script, of_scripts[f"{job.number}.{BATCH}"])
+            review.of_script = of_scripts[f"{job.number}.{BATCH}"]
+            numbers = _linkable_numbers(selected.record)
+            if not (lasting.connections or lasting.local or lasting.programs or len(numbers) > 1):
+                numbers = []
+            suspects.append((selected, numbers, lasting))
+            questions |= {f"{job.number}.{number}": (job.uid, job.nodes) for number in numbers}
+
+        of_steps = links_of_steps(cluster, questions)
+        for selected, numbers, lasting in suspects:
+            steps = {number: of_steps[f"{selected.job.number}.{number}"] for number in numbers}
+            with isolate_job_errors(f"{selected.job.name} of Slurm", self._log):
+                self._judge_links(selected, JobLinks(steps, lasting))
+
+    def _judge_links(self, selected: SelectedJob, links: JobLinks) -> None:
+        record = self._documents.change_if_needed(selected.record, links.enter_into)
+        evidence = links.why_apart(record, runtime.time(), may_join=True)
+        if evidence:
+            self._log(f"Slurm job {selected.job.name}: no longer protected, since its {evidence}")
+            stop_protecting(self._documents, self._jobs, record, evidence)
+            return
+        for first, second in links.late_joiners(record, runtime.time()):
+            self._log(f"{second.id}: joins {first.id}, since the two talk")
+            give_up_to_join(self._documents, self._jobs, record, second, first.id)
+
+
+def _lasting(before: StepLinks, now: StepLinks) -> StepLinks:
+    local = {link: kind for link, kind in now.local.items() if link in before.local}
+    return StepLinks(
+        before.connections & now.connections,
+        local,
+        now.listens,
+        is_called=before.is_called and now.is_called,
+        programs=before.programs & now.programs,
+    )
+
+
+def _linkable_numbers(record: SlurmJobRecord) -> list[str]:
+    """Return the numbers of all steps that count, also of unprotected ones."""
+    # A step that is about to join has that reason.
+    exempt = (*OF_SIDE_STEPS, "too-young", "no-agent")
+    others = [number for number, why in record.reasons.items() if number != BATCH and why.code not in exempt]
+    return list(dict.fromkeys([*(number for step in record.running for number in step.numbers), *others]))
 
 
 def _numbers(record: SlurmJobRecord) -> list[str]:

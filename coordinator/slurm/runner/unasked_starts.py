@@ -59,16 +59,20 @@ def note_start(
         anew = StartAnew(OutcomeCause.CHANGED, f"step {number} had another number before the requeue")
 
     def decide(stored: SlurmJobRecord) -> None:
-        if saved_id or any(step.step == number for step in stored.resumable):
-            stored.starts.setdefault(number, StepStartDecision("waiting", saved_id))
-        if number in stored.starts:
-            if stored.starts[number].outcome == "restoring":  # no tree runs in a task that has started
-                stored.starts[number].outcome = "waiting"
-            stored.start_anew(number, anew.why, anew.cause)
+        key = stored.start_key(number)
+        members = (member for step in stored.resumable for member in step.members)
+        replaced_id = saved_id or next((member.id for member in members if member.step == number), "")
+        if replaced_id or any(step.step == number for step in stored.resumable):
+            stored.starts.setdefault(key, StepStartDecision("waiting", replaced_id))
+        if key in stored.starts:
+            if stored.starts[key].outcome == "restoring":  # no tree runs in a task that has started
+                stored.starts[key].outcome = "waiting"
+            stored.start_anew(key, anew.why, anew.cause)
 
     record = documents.change_if_needed(record, decide)
     # A wrapper that waits in vain writes the line itself.
-    return _give_up(documents, cluster, job, record, number, has_line=anew is _NO_ANSWER)
+    key = record.start_key(number)
+    return _give_up(documents, cluster, job, record, key, has_line=anew is _NO_ANSWER)
 
 
 def note_adoption(

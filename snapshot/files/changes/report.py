@@ -38,6 +38,8 @@ class RestartSetting:
     """The files to which a scheduler writes the job's output, as for `harmless.is_listed`."""
     ours: Sequence[str] = ()
     """Our own folders, such as the repository. One may lie in a temporary folder of the job."""
+    is_occupied: bool = False
+    """Whether this is only a plan, beside processes that will be killed first and may use anything."""
 
 
 def tree_changes(

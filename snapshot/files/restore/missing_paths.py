@@ -65,14 +65,17 @@ def _lost_entries_text(place: RequiredPath) -> str:
     return f", and {place.entries} file(s) that it had are not in the snapshot" if place.entries else ""
 
 
-def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0) -> list[FileDecision]:
+def decide_all(
+    places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0, *, is_occupied: bool = False
+) -> list[FileDecision]:
     """Decide for each folder, FIFO and socket path that criu needs whether it is usable, must be recreated,
     or blocks the restore. Nothing is changed.
 
     :param owner: the uid of the job's owner. A path may belong to this uid even if it was another user's at
         the snapshot, because an earlier restore may have recreated it.
+    :param is_occupied: as in `RestartSetting`.
     """
-    listeners = unix_listeners(pid_inside(root))
+    listeners = set() if is_occupied else unix_listeners(pid_inside(root))
     decisions = []
     for place in places:
         try:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.simulation.pods.plan import pods_plan
 from tests.support.simulation.seeds import require_success
-from tests.support.simulation.slurm.plan import slurm_plan
+from tests.support.simulation.slurm.plan import FIRST_GANG_SEED, slurm_plan
 from tests.support.simulation.twins.hardware import (
     FAILURES,
     FIRST_HARDWARE_SEED,
@@ -45,7 +45,7 @@ def test_the_promises_hold_through_relays(seeds: str) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("first", TWIN_BATCHES)
+@pytest.mark.parametrize("first", [*TWIN_BATCHES, FIRST_GANG_SEED])
 def test_no_slurm_job_fares_worse_than_its_twin(first: int) -> None:
     assert len(require_success(f"slurm:{first}-{first + BATCH - 1}")) == BATCH
 

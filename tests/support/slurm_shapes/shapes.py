@@ -159,15 +159,20 @@ PUBLIC = [
         'while [ "$(squeue -hj $SLURM_JOB_ID -o%T)" != RUNNING ]; do sleep 1; done &\n'
         f"srun -u $TORCHRUN {_C10D} --rdzv_endpoint $(hostname):$((15000 + RANDOM % 5000)) lockstep.py",
     ),
+    Shape("server-step", "a training step that talks to a server step", "-N1 -n2", _SERVER.format("")),
+    Shape("pyxis-server-step", "the same in pyxis, as with Ray", "-N1 -n2", _SERVER.format(_PYXIS)),
     Shape(
-        "server-step",
-        "a training step that talks to a server step",
-        "-N1 -n2",
-        _SERVER.format(""),
+        "script-talks",
+        "a driver in the batch script, which is connected to a step",
+        "-N1",
+        "srun $TRAIN --serve &\nSLURM_PROCID=0 $TRAIN --server=localhost",
         "steps-talk",
     ),
     Shape(
-        "pyxis-server-step", "the same in pyxis, as with Ray", "-N1 -n2", _SERVER.format(_PYXIS), "steps-talk"
+        "symmetric-run",
+        "one `srun` that starts a server and its driver, as `ray symmetric-run` does",
+        "-N1",
+        "srun bash -c '$TRAIN --serve & $TRAIN --server=localhost'",
     ),
     Shape(
         "no-srun", "`torchrun` without `srun`", "-N1", "$TORCHRUN --standalone --nproc_per_node=1 lockstep.py"

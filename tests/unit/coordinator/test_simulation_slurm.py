@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.simulation.seeds import simulator
+from tests.support.simulation.slurm.plan import FIRST_GANG_SEED
 from tests.support.simulation.twins.hardware import FIRST_HARDWARE_SEED, FIRST_SEED_WITH_HEALING, FREE
 from tests.support.simulation.twins.plan import FIRST_SEED_WITH_OVERLAPS, FIRST_SEED_WITH_ROWS
 from tests.support.tiers.selection import in_merge_tier, in_release_tier
@@ -86,6 +87,11 @@ def test_seeds_with_a_file_of_results(run, number: int) -> None:
 @pytest.mark.parametrize("number", [*range(4), *in_merge_tier(range(4, 14))])
 def test_seeds_with_overlapping_events(run, number: int) -> None:
     assert run(f"slurm:{FIRST_SEED_WITH_OVERLAPS + number}")["faults"]
+
+
+@pytest.mark.parametrize("number", [0, *in_merge_tier(range(1, 7))])
+def test_seeds_with_a_server_that_is_exchanged(run, number: int) -> None:
+    assert run(f"slurm:{FIRST_GANG_SEED + number}")["faults"]
 
 
 @pytest.mark.parametrize("number", in_merge_tier([*range(5), 24]))

@@ -27,7 +27,7 @@ FEATURES = {
     "temporary-files", "set-aside", "slurm-plugin", "wrapped-pods", "kubernetes-label",
     "pod-volumes", "kubernetes-requests",
     "unchanged-recovery",
-    "slurm-same-step",
+    "slurm-same-step", "slurm-gangs",
 }  # fmt: skip
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
+from cw_snapshot.coordinator.node.phases.file_scope import sees_only_local
 from cw_snapshot.coordinator.protocol.lifecycle.start import trial_end
 from cw_snapshot.coordinator.protocol.messages.restore import (
     PostSnapshotEntries,
@@ -25,6 +26,7 @@ class LaterEntries:
 
     def __init__(self, request: NodeRestoreRequest) -> None:
         self._request = request
+        self._only_local = sees_only_local(request.tree, request.record.get("labels", {}))
         self._files: PostSnapshotFiles | None = None
         self._notes: list[str] = []
         self.inodes_aside: list[int] = []
@@ -46,11 +48,11 @@ class LaterEntries:
         self._files = later
         wins_after = request.record["checkpoint_wins_after"]
         if wins_after is not None:
-            later.yield_to_checkpoint(our_paths, wins_after, only_local=request.tree > 0)
+            later.yield_to_checkpoint(our_paths, wins_after, only_local=self._only_local)
         if not request.plan_only:
             tree_restore.notes += later.put_back()
         later.search(
-            lost_period["until"], our_paths, request.record.get("set_aside", ()), only_local=request.tree > 0
+            lost_period["until"], our_paths, request.record.get("set_aside", ()), only_local=self._only_local
         )
         return {
             "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
@@ -69,7 +71,7 @@ class LaterEntries:
         if self._files:
             if other_jobs is not None:
                 self._notes = self._files.set_aside(other_jobs)
-            self.inodes_aside = self._files.inodes_aside(only_local=self._request.tree > 0)
+            self.inodes_aside = self._files.inodes_aside(only_local=self._only_local)
         return self._notes
 
     def commit(self) -> list[str]:

@@ -11,7 +11,7 @@ from typing import Protocol
 from cw_snapshot.coordinator.config import node_lists
 from tests.support.simulation.scheduler import Machine, Process, scheduler
 from tests.support.simulation.slurm.plan import SlurmSite
-from tests.support.simulation.twins.job import Attempt, JobCopy, Rank
+from tests.support.simulation.twins.job import Attempt, JobCopy, Memory, Rank
 from tests.support.simulation.twins.plan import Phase
 
 BATCH = "batch"
@@ -72,9 +72,16 @@ class Step:
 
     def start_rank(self, number: int) -> Rank:
         copy = self.job.copy
-        self.job.controller.end_strays(self)
+        is_server = copy.kind.server and self.name == "0"
+        if is_server:
+            self.attempt = Attempt(copy, Memory(self.command, is_lone_server=True))
+        else:
+            self.job.controller.end_strays(self)
         self.attempt = self.attempt or copy.start_from_the_top(None if self.name == BATCH else self.command)
-        rank = Rank(self.attempt, number, self.nodes[number])
+        is_trainer = copy.kind.server and not is_server
+        if is_trainer:
+            self.attempt.add_server(self.job.server)
+        rank = Rank(self.attempt, 1 if is_trainer else number, self.nodes[number])
         rank.resume()
         return rank
 
@@ -139,9 +146,32 @@ class SlurmJob:
     def has_ended(self) -> bool:
         return self.state not in ("PENDING", "RUNNING", "COMPLETING")
 
+    @property
+    def server(self) -> Rank | None:
+        """The rank in step 0 of a job with a `Server`, if that has no trainer yet."""
+        processes = [process for task in self.steps["0"].tasks for process in task.members()]
+        ranks = (rank for attempt in self.copy.lone_servers for rank in attempt.living())
+        return next((rank for rank in ranks if rank.process in processes), None)
+
     def srun(self, variables: dict[str, str]) -> None:
-        if self.state == "RUNNING":
+        if self.state != "RUNNING":
+            return
+        if self.copy.kind.server:
+            self.controller.launch(Step(self, "0", ["serve"], self.nodes[:1], variables))
+            self._await_server(self.script, variables, self.copy.kind.server.starts_in)
+        else:
             self.controller.launch(Step(self, "0", self.copy.command(), self.nodes, variables))
+
+    def _await_server(self, script: Script, variables: dict[str, str], seconds_left: float) -> None:
+        if self.state != "RUNNING" or script is not self.script:
+            return
+        if self.steps["0"].has_ended:
+            scheduler.end_process(script.process, 1)
+        elif seconds_left > 0:
+            worked = _SCRIPT_SECONDS if self.server and self.server.runs else 0
+            script.later(partial(self._await_server, script, variables, seconds_left - worked))
+        else:
+            self.controller.launch(Step(self, "1", self.copy.command(), self.nodes[1:], variables))
 
 
 class PlainTask:
@@ -290,7 +320,7 @@ class Controller:
             self._release_if_idle(job)
         elif step.name == BATCH:
             self._on_script_exit(job, status)
-        elif step.has_ended:
+        elif step.has_ended and not (job.copy.kind.server and step.name == "0"):
             worst = max(128 - status if status < 0 else status for status in step.statuses)
             job.script.later(partial(scheduler.end_process, job.script.process, worst))
 

@@ -16,15 +16,18 @@ from tests.support.simulation.twins.hardware import (
 from tests.support.simulation.twins.outage_kinds import Outage
 from tests.support.simulation.twins.plan import (
     FIRST_SEED_WITH_OVERLAPS,
+    FIRST_SEED_WITH_ROWS,
     PLAIN_HANDLERS,
     End,
     Episode,
     Handler,
+    Server,
     Trouble,
     TwinPlan,
     twin_plan,
 )
 
+FIRST_GANG_SEED = 50_000
 _LONG_SUSPENSION = 650.0
 """Longer than `resume_wait`."""
 _OUTAGES = {
@@ -55,6 +58,16 @@ class SlurmSite:
 
 
 @dataclass(frozen=True)
+class ExchangeCrash:
+    """One of our processes is killed so many seconds after a gang's first restore has begun its dry run."""
+
+    role: str
+    rank: int
+    """On whose node, for an agent."""
+    delay: float
+
+
+@dataclass(frozen=True)
 class SlurmPlan:
     twins: TwinPlan
     site: SlurmSite
@@ -68,9 +81,12 @@ class SlurmPlan:
     fenced_after: float = 10.0
     component: str = ""
     """What has failed, in a seed of `hardware.py`."""
+    crash: ExchangeCrash | None = None
 
 
 def slurm_plan(seed: int) -> SlurmPlan:
+    if seed >= FIRST_GANG_SEED:
+        return _gang_plan(seed)
     if seed >= FIRST_HARDWARE_SEED:
         return _hardware_plan(seed)
     plan = _plan(seed)
@@ -97,6 +113,23 @@ def _with_healing(plan: SlurmPlan, chance: random.Random) -> SlurmPlan:
         rescue_seconds=chance.choice((1.0, 10.0, 60.0)),
         fenced_after=chance.choice((2.0, 10.0, 40.0)),
     )
+
+
+def _gang_plan(seed: int) -> SlurmPlan:
+    """Return the plan of another seed, for a job whose server is exchanged before each restore."""
+    chance = random.Random(f"gang {seed}")  # noqa: S311
+    first = chance.choice((0, FIRST_SEED_WITH_ROWS, FIRST_SEED_WITH_OVERLAPS, FIRST_SEED_WITH_OVERLAPS))
+    plan = _plan(first + (seed - FIRST_GANG_SEED) % FIRST_SEED_WITH_ROWS)
+    server = Server(
+        chance.choice((0.5, 4.0, 12.0)), chance.choice((0.05, 0.05, 4.0, 15.0)), chance.random() < 0.75
+    )
+    jobs = tuple(replace(kind, ranks=2, server=server) for kind in plan.twins.jobs[:1])
+    crash = ExchangeCrash(
+        chance.choice(("restorer", "agent")), chance.randrange(2), round(chance.uniform(0, 2), 2)
+    )
+    twins = replace(plan.twins, jobs=jobs)
+    plan = replace(plan, twins=twins, uses_srun=True, crash=crash if chance.random() < 0.5 else None)
+    return replace(plan, site=replace(plan.site, requeues=False)) if _runs_twice_without_us(plan) else plan
 
 
 def _hardware_plan(seed: int) -> SlurmPlan:

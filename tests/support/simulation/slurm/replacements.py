@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from cw_snapshot.coordinator.admin.status import remote_facts
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.protocol.messages.slurm import LinksOnNode
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
@@ -23,18 +24,20 @@ from cw_snapshot.coordinator.slurm.node import tasks
 from cw_snapshot.coordinator.slurm.node.caller import SingleFlightCache
 from cw_snapshot.coordinator.slurm.node.outputs import StepOutputs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.network.socket_peers import TcpPorts
 from cw_snapshot.snapshot.runtimes.container import SLURM, Container
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 from tests.support.simulation import kernel
 from tests.support.simulation.containers.sockets import PacketListener, PacketSocket
 from tests.support.simulation.containers.standby import containers
-from tests.support.simulation.job import job
+from tests.support.simulation.job import Cause, job
 from tests.support.simulation.replacements import _no_findings, _nothing, _product, _rebind, _returning
-from tests.support.simulation.scheduler import scheduler
+from tests.support.simulation.scheduler import EPOCH, scheduler
 from tests.support.simulation.slurm.commands import UID, Commands
 from tests.support.simulation.slurm.controller import BATCH
 from tests.support.simulation.slurm.wrapper import Wrapper, listeners, parents
 
+_PORT = 8000
 _AGENTS_MODULES = [
     importlib.import_module(module.name)
     for module in pkgutil.iter_modules(slurm_node.__path__, f"{slurm_node.__name__}.")
@@ -84,7 +87,7 @@ def _read_memfd(pid: int) -> local_tasks.WrapperFacts | None:
     wrapper = _wrapper(pid)
     facts = wrapper and local_tasks.parse(wrapper.memfd())
     has_hook = bool(wrapper) and wrapper.copy.has_hook and wrapper.step.name != BATCH
-    return facts and replace(facts, withholds_exit=True, has_hook=has_hook)
+    return facts and replace(facts, withholds_exit=True, has_hook=has_hook, began=EPOCH + wrapper.launched_at)
 
 
 def _leave_mark(pid: int, mark: bytes) -> None:
@@ -116,6 +119,21 @@ def _write_to_stderr(pid: int, _starttime: int, lines: Sequence[bytes]) -> None:
                 wrapper.copy.tell(line.decode())
 
 
+def _links_of(roots: list[int], *_: object, **__: object) -> LinksOnNode:
+    step = next((wrapper.step for wrapper in containers.values() if wrapper.process.pid in roots), None)
+    server = step.job.copy.kind.server if step and step.name == "0" else None
+    ports = [_PORT] if server and server.is_called else []
+    return LinksOnNode(
+        connections=[], local={}, ports=ports, listens=bool(server), is_refused=False, programs=[]
+    )
+
+
+def _kill_child(_reaper: int, child: int) -> None:
+    scheduler.after(
+        job.trees[child].attempt.copy.kind.server.dies_after, partial(job.trees[child].end, Cause.UNDO)
+    )
+
+
 def _stand_ins() -> dict[str, object]:
     no_limits = SimpleNamespace(check=_nothing, require=_nothing, failure_cause=_nothing)
     return {
@@ -143,7 +161,9 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.slurm.node.containers:_launched": lambda _: [],
         "coordinator.slurm.node.containers:has_own_paths": _returning(False),
         "coordinator.slurm.node.containers:has_writable_image": _returning(False),
-        "coordinator.slurm.node.connections:leaving": _returning([]),
+        "coordinator.slurm.node.connections:links_of": _links_of,
+        "snapshot.network.socket_peers:TcpPorts": SimpleNamespace(of=_returning(TcpPorts({}, {_PORT}))),
+        "coordinator.slurm.node.exchange:_kill_child": _kill_child,
         "coordinator.slurm.node.private_tmp:has_private_files": _returning(False),
         "coordinator.slurm.node.outputs:find": lambda *_, **__: StepOutputs(),
         "coordinator.slurm.node.obstacles:of_wrapped": _obstacle,

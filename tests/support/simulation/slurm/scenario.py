@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from tests.support.simulation.scheduler import Machine, ViolationError, schedule
 from tests.support.simulation.slurm.commands import Commands
 from tests.support.simulation.slurm.controller import Controller, PlainTask, SlurmJob, Step
 from tests.support.simulation.slurm.outages import NodeOutage
-from tests.support.simulation.slurm.plan import SlurmPlan
+from tests.support.simulation.slurm.plan import ExchangeCrash, SlurmPlan
 from tests.support.simulation.slurm.replacements import connect_commands, replace_slurm
 from tests.support.simulation.slurm.wrapper import Wrapper
 from tests.support.simulation.twins.cluster import TwinCluster
@@ -66,6 +67,8 @@ class SlurmScenario(TwinScenario):
         self._without_us.has_administrator = True
         self._with_us.grace = twins.episodes[0].grace
         self._outages = plan.outages
+        if plan.crash:
+            self._ours[0].before_restore = partial(self._crash, plan.crash)
         self._events |= {
             **dict.fromkeys(_OF_NODES, self._begin_outage),
             End.OWNERS_RESTART: self._requeue,
@@ -77,6 +80,25 @@ class SlurmScenario(TwinScenario):
         super().run()
         if self._counts_cost and not scheduler.failure:
             self.struck[f"cost: {cost_of(self._ours[0])}"] += 1
+
+    def _crash(self, crash: ExchangeCrash) -> None:
+        copy = self._ours[0]
+        copy.before_restore = lambda: None
+        machine = self._job_of(copy).nodes[crash.rank]
+
+        def kill() -> None:
+            self.struck[f"the {crash.role} dies in the exchange"] += 1
+            if crash.role == "agent":
+                self._kill_daemon(machine)
+                scheduler.after(2, partial(self._cluster.start_daemon, machine))
+            for process in [
+                process for process in scheduler.processes.values() if process.role == "restorer"
+            ]:
+                if crash.role == "restorer":
+                    scheduler.note(f"{process} is killed", "fault")
+                    scheduler.end_process(process, -signal.SIGKILL)
+
+        scheduler.after(crash.delay, kill)
 
     def _wrap(self, step: Step, rank: int) -> Wrapper:
         """Do what native/slurm/spank.c does."""

@@ -28,8 +28,8 @@ _UNTIL_ANSWER = 15.0
 _AGENTS_RESTART = 10.0
 _SUSPENSION = 2.0
 _AFTER_AGENTS_LIMIT = 5.0
-_WAITING, _STARTED, _RESTORED, _TERMINATING, _EXITED = "wsrte"
-_UNKNOWN, _JUDGED, _SAVED = "-JS"
+_WAITING, _AFRESH, _STARTED, _RESTORED, _TERMINATING, _EXITED = "wfsrte"
+_UNKNOWN, _JUDGED, _SAVED, _EXCHANGED = "-JSX"
 
 listeners: dict[Machine, Callable[[PacketSocket], None]] = {}
 """What accepts a connection to slurm.sock, on each node whose agent listens."""
@@ -72,9 +72,10 @@ class Wrapper:
         self._tether: PacketSocket | None = None
         self._init: Rank | None = None
         self._signals: deque[int] = deque()
-        self._has_had_tree = self._is_saved = self._has_agent = False
+        self._has_had_tree = self._is_saved = self._has_agent = self._is_afresh = False
         self._holds_term = self._has_passed_term = self._holds_exit = False
         self._slurms_terms = self._exit_status = 0
+        self.launched_at = 0.0
         self._began = scheduler.now
         self._give_up = scheduler.now + wait + _AFTER_AGENTS_LIMIT
         self._hold_until = self._due = 0.0
@@ -129,6 +130,8 @@ class Wrapper:
     def _set_state(self, state: str) -> None:
         self._state = state
         self._shown_state = _TERMINATING if self._has_passed_term and state != _EXITED else state
+        if self._shown_state == _WAITING and self._is_afresh:
+            self._shown_state = _AFRESH if self.child else _EXITED
 
     def _ask(self, word: str, number: int) -> PacketSocket | None:
         if self.reaper.machine not in listeners:
@@ -150,18 +153,38 @@ class Wrapper:
 
     # -- the task -----------------------------------------------------------------------
 
-    def _start(self) -> None:
+    def _launch(self) -> None:
+        self.launched_at = scheduler.now
         self.has_launched = True
-        self._tether = self.offered_tether = self._init = None
         self.child = start_command(self.step, self._rank, self._variables)
         parents[self.child.process.pid] = self.reaper
         self.child.process.at_exit.append(lambda: scheduler.wake(self._thread))
         if isinstance(self.child, Rank):
             self.trees.append(self.child)
+
+    def _start_afresh(self) -> None:
+        if self._is_afresh or self._has_had_tree or self._has_passed_term or self.mark == _EXCHANGED:
+            return
+        self._is_afresh = True
+        self._launch()
+        self._set_state(_WAITING)
+
+    def _start(self) -> None:
+        has_command = self._is_afresh and (self.child or self.mark != _EXCHANGED)
+        self._tether = self.offered_tether = self._init = None
+        self._is_afresh = False
+        if not has_command:
+            self._launch()
         self._set_state(_STARTED)
+        if not self.child:
+            self._on_end(self._exit_status)
 
     def _on_end(self, status: int) -> None:
         self.child = None
+        if self._is_afresh and not self._has_passed_term:
+            self._exit_status = status
+            self._set_state(_WAITING)
+            return
         self._is_saved = status == -signal.SIGKILL and self.mark == _SAVED
         if self._state == _RESTORED or self.mark != _UNKNOWN:
             agent = self._ask("terminated" if self._has_passed_term else "ended", _wait_status(status))
@@ -260,8 +283,10 @@ class Wrapper:
                 self._set_state(_EXITED if self._holds_exit else self._state)
             elif word or now > self._hold_until:
                 self._end_with(self._exit_status) if self._holds_exit else self._release_term()
-        elif word == "restoring":
+        elif word in ("restoring", "afresh"):
             self._give_up = now + self._wait + _AFTER_AGENTS_LIMIT
+            if word == "afresh":
+                self._start_afresh()
         elif word == "restored":
             self._tell_owner(rest)
             self._set_state(_RESTORED)
@@ -337,6 +362,9 @@ class Wrapper:
                 expected = max(self._next_event(), scheduler.now)
                 scheduler.block(self._next_event() - scheduler.now if self._has_question() else None)
                 self._excuse_suspension(expected)
+            if self._is_afresh and not (self.child or self._holds_exit) and self.mark == _EXCHANGED:
+                self._is_afresh = False
+                self._set_state(_WAITING)
             if self._has_lost_init():
                 self._read_tether()
                 if self._has_lost_init():

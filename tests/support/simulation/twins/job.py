@@ -60,6 +60,8 @@ class Memory:
     handled_for: int = 0
     rows: str = ""
     """In a dump, what the job's file of results held at that instant."""
+    is_lone_server: bool = False
+    """Whether it is a `Server` whose trainer has not started. That is no attempt of the job's yet."""
 
 
 @dataclass(frozen=True)
@@ -185,7 +187,7 @@ class Rank:
         scheduler.note(f"{self} gets SIGTERM", "job")
         self.attempt.memory.has_signal = True
         self.attempt.signalled_at = self.attempt.signalled_at or scheduler.now
-        if not self.attempt.copy.kind.has_handler:
+        if not self.attempt.has_handler:
             self.end(Cause.SIGNAL, -signal.SIGTERM)
 
     def _ended(self) -> None:
@@ -193,7 +195,8 @@ class Rank:
         scheduler.note(f"{self} has ended with {self.process.status}: {self.cause.value}", "job")
         self.ended_at = scheduler.now
         self.attempt.ended_at = self.attempt.ended_at or scheduler.now
-        if not any(attempt.living() for attempt in self.attempt.copy.attempts):
+        is_last = not any(attempt.living() for attempt in self.attempt.copy.attempts)
+        if is_last and not self.attempt.memory.is_lone_server:
             self.attempt.copy.reach(Phase.QUEUE)
         number = max(0, -self.process.status)
         if self._status and self.cause not in (Cause.NODE, Cause.CONTAINER, Cause.UNDO):
@@ -232,6 +235,9 @@ class Attempt:
         """The step to which a replay has brought it."""
         self._seconds_without_peer = 0
         self._number = len(copy.attempts)
+        if memory.is_lone_server:
+            copy.lone_servers.append(self)
+            return
         copy.attempts.append(self)
         for interruption in copy.interruptions:
             if interruption.episode.phase and interruption.lasts():
@@ -239,6 +245,19 @@ class Attempt:
 
     def __str__(self) -> str:
         return f"{self.copy.name}#{self._number}"
+
+    @property
+    def has_handler(self) -> bool:
+        return self.copy.kind.has_handler and not self.memory.is_lone_server
+
+    def add_server(self, server: Rank | None) -> None:
+        """Begin with the server for which the script has waited. Without one, the trainer fails."""
+        if server and server.alive:
+            server.attempt.ranks.remove(server)
+            server.attempt = self
+            self.ranks.append(server)
+        else:
+            self.ended_at = scheduler.now
 
     @property
     def is_resumed(self) -> bool:
@@ -375,6 +394,7 @@ class JobCopy:
     """The files that a restore has moved away, since they were written after its snapshot."""
     output: list[str] = field(default_factory=list)
     attempts: list[Attempt] = field(default_factory=list)
+    lone_servers: list[Attempt] = field(default_factory=list)
     snapshots: list[TrueSnapshot] = field(default_factory=list)
     ids: set[str] = field(default_factory=set)
     """Those under which the product has committed its snapshots."""
@@ -395,6 +415,7 @@ class JobCopy:
     strike: Callable[[Interruption], None] = lambda _: None
     arrange_restart: Callable[[Attempt], None] = lambda _: None
     """Does what `Handler.REQUEUES` or `Handler.SUBMITS` says."""
+    before_restore: Callable[[], None] = lambda: None
     _highest_step: int = 0
     _next: Interruption | None = None
     _overlapping: Episode | None = None

@@ -89,6 +89,17 @@ class Trouble(StrEnum):
 
 
 @dataclass(frozen=True)
+class Server:
+    """Rank 0 of a Slurm job is a step of its own. The script waits for it before it starts rank 1."""
+
+    starts_in: float
+    dies_after: float
+    """The seconds for which it outlasts a SIGKILL of ours."""
+    is_called: bool
+    """Whether its node sees traces of the trainer's calls."""
+
+
+@dataclass(frozen=True)
 class JobKind:
     ranks: int = 1
     checkpoint_every: int = 0
@@ -104,6 +115,7 @@ class JobKind:
     rows: Rows = Rows.NONE
     script_empties_rows: bool = False
     """Whether the lines before `srun`, or an init container, empty that file."""
+    server: Server | None = None
 
     @property
     def has_handler(self) -> bool:

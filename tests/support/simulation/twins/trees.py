@@ -162,6 +162,7 @@ class TreeRestore(trees.TreeRestore):
         self._gap: JobGap = options["setting"].gap
         _usable(into)
         self._dump.copy.reach(Phase.RESTORE)
+        self._dump.copy.before_restore()
 
     @property
     def _changed_rows(self) -> JobFile | None:
@@ -203,6 +204,9 @@ class TreeRestore(trees.TreeRestore):
         for attempt in self._dump.copy.attempts:
             if attempt.runs:
                 scheduler.fail(f"P10 twice: a restore rewinds the job's files while {attempt} runs")
+        for attempt in self._dump.copy.lone_servers:
+            if any(rank in containers[self._into.pid].trees for rank in attempt.living()):
+                scheduler.fail("P10 twice: a restore begins beside the server that has started afresh")
         self._dump.copy.write(SCRATCH, "")
         rows = self._changed_rows
         if rows and self._dump.copy.kind.rows is Rows.OPEN:
@@ -248,7 +252,7 @@ class TreeRestore(trees.TreeRestore):
 
 def _catches(pid: int, _signal: int) -> bool:
     kernel.read_stat(pid)
-    return pid in job.trees and job.trees[pid].attempt.copy.kind.has_handler
+    return pid in job.trees and job.trees[pid].attempt.has_handler
 
 
 def note_commits(opened: Repository) -> None:
@@ -261,6 +265,8 @@ def note_commits(opened: Repository) -> None:
         first_tree = decode_commit(data, ref, opened.cipher).nodes[0]
         dump = _dumps[backend.manifest(first_tree.digest)["dump"]]
         dump.copy.ids.add(ref.job)
+        if dump.memory.is_lone_server:
+            return
         is_regular = scheduler.process.role == "take" and "--stop" not in scheduler.process.argv
         dump.copy.snapshots.append(
             TrueSnapshot(dump.memory.step, dump.at, scheduler.now - dump.at, is_regular, dump.memory)

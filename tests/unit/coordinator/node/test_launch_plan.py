@@ -46,7 +46,7 @@ def test_a_slurm_task_starts_as_any_other_tree(given, gpu, is_old_kernel, monkey
     of_slurm = {
         "SLURM_JOB_ID": "7",
         "SLURM_STEP_ID": "2",
-        "SLURM_NODEID": "3",
+        "SLURMD_NODENAME": "3",
         "SLURM_CW_SNAPSHOT": f"7 default 1 {published}",
     }
     # With this personality, uname(2) says Linux 2.6.
@@ -58,12 +58,12 @@ def test_a_slurm_task_starts_as_any_other_tree(given, gpu, is_old_kernel, monkey
         text=True,
         check=True,
     ).stdout
-    plan = plan_launch(LaunchOptions("cw-slurm-7", 3, gpu, is_unchanged=True), given | of_slurm)
+    plan = plan_launch(LaunchOptions("cw-slurm-7-0", 3, gpu, is_unchanged=True), given | of_slurm)
     started_with = dict(line.split("=", 1) for line in printed.splitlines())
     # Those for Apptainer are set on a machine that has had an agent. `src` begins their later lines.
     for name in ("CWSNAP_ADDED", "APPTAINERENV_SLURM_CW_SNAPSHOT_OUTER", "APPTAINER_MOUNT", "src"):
         started_with.pop(name, None)
-    assert started_with == apply_plan(plan, {}) | ({OFFERED_JOB: "7.2"} if gpu else {})
+    assert started_with == apply_plan(plan, {}) | ({OFFERED_JOB: "7"} if gpu else {})
 
 
 def test_a_fleets_job_gets_no_variable_of_nccl_or_torch():
@@ -73,7 +73,7 @@ def test_a_fleets_job_gets_no_variable_of_nccl_or_torch():
 
 
 def task_variables(published, **inherited):
-    of_slurm = {"SLURM_JOB_ID": "7", "SLURM_NODEID": "3", "SLURM_CW_SNAPSHOT": f"7 default 1 {published}"}
+    of_slurm = {"SLURM_JOB_ID": "7", "SLURM_CW_SNAPSHOT": f"7 default 1 {published}"}
     variables = {**inherited, **of_slurm, "SLURM_CW_SNAPSHOT_TASK": "0 3 4 /usr/bin/env"}
     printed = subprocess.check_output([native_dir() / "cw-task"], env=variables, text=True)
     return dict(line.split("=", 1) for line in printed.splitlines())
@@ -84,7 +84,7 @@ def test_a_step_replaces_what_its_script_was_given_but_not_what_the_script_has_s
     inherited = task_variables(published, SLURM_STEP_ID="0") | {"TWO": "1", "SLURM_STEP_ID": "1"}
     step = task_variables(published, **inherited, SLURM_JOB_NUM_NODES="2", SLURM_STEP_NUM_NODES="1")
     assert [step[name] for name in (OFFERED_JOB, "CWSNAP_NCCL_PARTIAL", "ONE", "TWO")] == [
-        "7.1",
+        "7",
         "1",
         "0",
         "1",
@@ -102,6 +102,16 @@ def test_what_a_rank_starts_gets_the_value_back_that_we_have_replaced():
     ours = {"NCCL_NET": "Socket", "CWSNAP_ADDED": "NCCL_NET=Socket"}
     task = task_variables("", **ours, CWSNAP_REPLACED_NCCL_NET="AWS Libfabric")
     assert [value for name, value in task.items() if "NCCL_NET" in name] == ["AWS Libfabric"]
+
+
+def test_the_steps_of_an_attempt_agree_on_which_tasks_share_a_host():
+    def offer(**variables):
+        return task_variables(f"{OFFER}=A=0", **{"SLURMD_NODENAME": "n1", "SLURM_NODEID": "0", **variables})[
+            OFFER
+        ]
+
+    assert offer() == offer(SLURM_NODEID="1", SLURM_STEP_ID="1")
+    assert offer() not in (offer(SLURMD_NODENAME="n2"), offer(SLURM_RESTART_COUNT="1"))
 
 
 def test_a_step_does_not_inherit_the_host_that_an_old_script_was_given():

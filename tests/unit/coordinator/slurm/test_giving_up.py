@@ -124,9 +124,9 @@ def test_only_interrupted_restores_in_a_row_exhaust_the_tries(site):
 @pytest.mark.parametrize("restored_from", ["a snapshot", None])
 def test_a_step_that_has_lost_its_protection_is_told_if_it_had_a_snapshot(site, restored_from):
     jobs = Mock(find=lambda _: SimpleNamespace(restored_from=restored_from))
-    stop_protecting(site.documents, jobs, site.record, "steps 0 and 1")
+    stop_protecting(site.documents, jobs, site.record, "steps 0 and 1 share a unix socket")
     site.requeue()
-    assert ("talked to each other" in site.begin()) is bool(restored_from)
+    assert ("share a unix socket" in site.begin()) is bool(restored_from)
     assert site.outcomes() == [("started-anew", "unprotected")] * bool(restored_from)
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import html
 import os
-import socket
-import subprocess
 from contextlib import nullcontext
 from dataclasses import replace
 from unittest import mock
@@ -16,7 +14,7 @@ from cw_snapshot.cli.status_page.page import render
 from cw_snapshot.cli.status_page.terminal import print_overview
 from cw_snapshot.coordinator.admin.status import owners_jobs
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
-from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
+from cw_snapshot.coordinator.cluster.slurm_steps import StepLinks, StepSurvey
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
 from cw_snapshot.coordinator.policy.jobs.changing_files import ChangingFiles
@@ -29,9 +27,10 @@ from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, Fle
 from cw_snapshot.coordinator.records.slurm.record_parts import StepSave
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, UnprotectedReason
 from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue, slurm_waiting
-from cw_snapshot.coordinator.slurm.node import connections, private_tmp, saver
+from cw_snapshot.coordinator.slurm.node import private_tmp, saver
 from cw_snapshot.coordinator.slurm.node.on_exit import awaits_requeue
 from cw_snapshot.coordinator.slurm.node.on_term import may_be_saved
+from cw_snapshot.coordinator.slurm.rules import connected_steps
 from cw_snapshot.coordinator.slurm.rules.connected_steps import stop_protecting
 from cw_snapshot.coordinator.slurm.rules.terms import NoticeTermsReader
 from cw_snapshot.coordinator.slurm.rules.view import JobSnapshotStatus, SlurmFacts, view_of
@@ -169,23 +168,6 @@ def test_a_user_is_told_only_of_their_own_jobs(recorded, monkeypatch):
 # -- steps that talk ------------------------------------------------------------------------------
 
 
-def test_both_ends_of_a_connection_have_one_digest_and_inner_ones_have_none():
-    def holder(*ends):
-        return subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[end.fileno() for end in ends])
-
-    with (
-        socket.create_server(("127.0.0.1", 0)) as listener,
-        socket.create_connection(listener.getsockname()) as client,
-        listener.accept()[0] as server,
-        holder(client) as first,
-        holder(server, listener) as second,
-    ):
-        (digest,) = connections.leaving([first.pid], "n1")
-        assert connections.leaving([second.pid], "n1") == [digest]
-        assert connections.leaving([second.pid], "n2") != [digest]
-        assert connections.leaving([first.pid, second.pid], "n1") == []
-
-
 class Review:
     """Reviews the recorded job, whose steps have the connections in `held`."""
 
@@ -204,11 +186,11 @@ class Review:
         monkeypatch.setattr(
             reviews, "survey_steps", lambda _, steps: dict.fromkeys(steps, StepSurvey([("n1", task)]))
         )
-        monkeypatch.setattr(reviews, "connections_of_steps", self._connections)
+        monkeypatch.setattr(reviews, "links_of_steps", self._connections)
 
     def _connections(self, _cluster, steps):
         self.asked += steps
-        return {name: self.held.get(name, set()) for name in steps}
+        return {name: StepLinks(self.held.get(name, set())) for name in steps}
 
     def selected(self):
         return SelectedJob(self.recorded.job, RULE, self.recorded.record, ["0", "1"])
@@ -223,7 +205,7 @@ def review(recorded, monkeypatch):
     return Review(recorded, monkeypatch)
 
 
-def test_steps_that_talk_run_as_without_us_for_the_rest_of_the_attempt(recorded, review):
+def test_a_step_that_talks_to_another_is_given_up_to_join_it(recorded, review):
     add_step(recorded, "1")
     review.held = {"7.0": {"to-s3"}, "7.1": {"to-wandb"}}
     review.run()
@@ -232,10 +214,8 @@ def test_steps_that_talk_run_as_without_us_for_the_rest_of_the_attempt(recorded,
     review.held = {"7.0": {"to-s3", "between"}, "7.1": {"between"}}
     review.run()
     record = recorded.record
-    assert (record.unfinished, review.jobs.mark_stopped.call_count) == ([], 2)
-    assert (code(recorded), code(recorded, [])) == ("steps-talk", "steps-talk")
-    assert not may_be_saved(recorded.job, record, "0")
-    assert adoption._why_unprotected(review.selected(), "2", StepSurvey()).evidence == "steps 0 and 1"
+    assert ([step.step for step in record.running], record.joins) == (["0"], {"1": STEP_ID})
+    assert (code(recorded), may_be_saved(recorded.job, record, "1")) == ("too-young", True)
 
 
 def test_slurm_is_asked_once_for_a_script_however_many_steps_it_starts(recorded, review, monkeypatch):
@@ -266,7 +246,11 @@ def test_only_a_lasting_connection_of_the_script_counts(recorded, review):
     assert recorded.record.running
     assert "7.0" not in review.asked, "a single step may have millions of connections"
     review.run()
-    assert recorded.record.reasons["0"].evidence == "steps 0 and batch"
+    record = recorded.record
+    assert (record.unfinished, review.jobs.mark_stopped.call_count) == ([], 1)
+    assert (code(recorded), code(recorded, [])) == ("steps-talk", "steps-talk")
+    assert not may_be_saved(recorded.job, record, "0")
+    assert "steps 0 and batch" in adoption._why_unprotected(review.selected(), "2", StepSurvey()).evidence
 
 
 def test_reviews_become_rare_until_a_step_starts(recorded, review):
@@ -296,9 +280,8 @@ def test_the_saver_finds_talk_that_the_runner_has_missed(recorded, monkeypatch, 
     monkeypatch.setattr(saver, "ClusterJobStore", mock.MagicMock())
     monkeypatch.setattr(saver, "cluster_documents", lambda settings: settings.state_dir)
     monkeypatch.setattr(saver.StepSaver, "_survey", lambda _: StepSurvey())
-    monkeypatch.setattr(
-        saver, "connections_of_steps", lambda *_: {"7.0": {"a"}, "7.1": {"a" if talks else "b"}}
-    )
+    links = {"7.0": StepLinks({"a"}), "7.1": StepLinks({"a" if talks else "b"})}
+    monkeypatch.setattr(connected_steps, "links_of_steps", lambda *_: links)
     monkeypatch.setattr(saver, "save_unchanged_job", mock.Mock(side_effect=InterruptedError))
     settings = replace(recorded.settings, cluster=recorded.settings.state_dir / "cluster")
     record = recorded.record
