@@ -313,6 +313,11 @@ def names_failed_node(job: SqueueJob) -> bool:
     return re.search(r" Reason=\S+ FailedNode=\S+ Dependency=", output) is not None
 
 
+def allow_requeue(job: SqueueJob, *, is_allowed: bool) -> None:
+    words = ("scontrol", "update", f"JobId={job.name}", f"Requeue={int(is_allowed)}")
+    slurm_client.run(f"change whether job {job.name} may be requeued", *words)
+
+
 def requeue(job: SqueueJob) -> None:
     # `incomplete`, or a job that was cancelled meanwhile would run again.
     slurm_client.run(f"requeue job {job.name}", "scontrol", "requeue", "incomplete", job.name)

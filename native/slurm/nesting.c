@@ -28,7 +28,7 @@ enum { VERSION = 1, QUESTION_MS = 1000, ANSWER_MS = 30000 };
 /* What cw_variable() is asked for, and `--cleanenv` removes. */
 static const char *const passed_on[] = { STATE_VARIABLE, "SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_RESTART_COUNT", "SLURMD_NODENAME",
 					 "SLURM_JOB_NUM_NODES", "SLURM_STEP_NUM_NODES", REQUEST_VARIABLE, PLUGINS_VARIABLE,
-					 CW_WITHOUT_VARIABLE };
+					 CW_WITHOUT_VARIABLE, CW_ONCE_VARIABLE };
 
 /* The outer one's answer: "VERSION BATCH RESTARTS RANK SIZE CONTAINER WAITS STAMP", and NAME=VALUE. Each ends in NUL. */
 static char answer[8192];

@@ -12,6 +12,7 @@
 #include "image_stamp.h"
 #include "io_uring_filter.h"
 #include "moved_script.h"
+#include "no_requeue.h"
 #include "opt_out.h"
 #include "own_signal.h"
 #include "sbatch_line.h"
@@ -38,6 +39,8 @@ SPANK_PLUGIN(cw_snapshot, 1);
 #define STATE "SLURM_CW_SNAPSHOT"
 
 #define PLUGINS_PREFIX "plugins:"
+#define ONCE_PREFIX    "once:"
+#define NO_REQUEUE     "no-requeue"
 
 enum { TEXT = 4096 };
 
@@ -45,7 +48,6 @@ enum { TEXT = 4096 };
 static const struct {
 	const char *reason, *word, *line;
 } exceptions[] = {
-	{ "no-requeue", "--no-requeue", "#SBATCH*--no-requeue*" },
 	/* A plain `take` is an owner's request for a snapshot of a job that we protect. */
 	{ "own-wrapper", "?(*/)@(cw-standby|cw-snapshot)",
 	  "*@(cw-standby|cw-snapshot @(run|res|take*--@(pid|container|pod|on-signal|stop)))*" },
@@ -58,6 +60,7 @@ static const struct {
 static char choice[16] = "default";
 static char request[256]; /* the value of --snapshot-from */
 static int wraps;
+static int must_resume; /* we have had a job of --no-requeue requeued */
 static int has_plugins; /* cw-task gives the task plugins for NCCL, also if it does not stay as its wrapper */
 static char image[TEXT], image_stamp[CW_STAMP_BYTES]; /* of pyxis */
 
@@ -251,8 +254,13 @@ int slurm_spank_init_post_opt(spank_t spank, int argc, char **argv)
 		return 0;
 	remove_ours();
 	const char *reason = exception_in("/proc/self/cmdline", '\0');
-	if (submits)
+	if (submits) {
 		note_submitted_signal();
+		int allows_requeue = getenv("SBATCH_REQUEUE") || cw_mentions(open_text("/proc/self/cmdline"), '\0', "--requeue");
+		allows_requeue ? setenv(CW_ONCE_VARIABLE, "no", 1) : unsetenv(CW_ONCE_VARIABLE);
+	}
+	if (!reason && submits && cw_mentions(open_text("/proc/self/cmdline"), '\0', "--" NO_REQUEUE))
+		reason = NO_REQUEUE;
 	if (!reason && !submits)
 		reason = exception_in_input();
 	if (reason)
@@ -306,21 +314,44 @@ static void decide(spank_t spank, uint32_t job, const char *rules, char *state)
 		fclose(file);
 }
 
-/* Each line `plugins:PARTITION ACCOUNT USER KEYS` of the rules has the keys for NCCL's plugins, or "-". The first that
- * matches counts. Each node decides for itself, since the ranks vote (docs/internals/policy-plugins.md). */
-static void choose_plugins(spank_t spank, const char *rules, const char *state)
+/* Copy the WORD of the first line `PREFIXPARTITION ACCOUNT USER WORD` of the rules that matches the job. */
+static void find_word(spank_t spank, const char *rules, const char *prefix, char found[TEXT / 2])
 {
-	char partition[256], account[256], user[256], keys[TEXT / 2], chosen[TEXT / 2] = "", declined[128] = "";
-	int is_left_alone = !fnmatch("@(opted-out|own-wrapper|container)", state, FNM_EXTMATCH) || !strcmp(choice, "off");
-	FILE *file = is_left_alone ? NULL : fopen(rules, "re");
+	char partition[256], account[256], user[256], word[TEXT / 2];
+	FILE *file = fopen(rules, "re");
 
-	while (file && !*chosen && fscanf(file, "%255s %255s %255s %2047[^\n]", partition, account, user, keys) == 4)
-		if (!strncmp(partition, PLUGINS_PREFIX, strlen(PLUGINS_PREFIX)) &&
-		    variable_matches(spank, "SLURM_JOB_PARTITION", partition + strlen(PLUGINS_PREFIX)) &&
+	while (file && !*found && fscanf(file, "%255s %255s %255s %2047[^\n]", partition, account, user, word) == 4)
+		if (!strncmp(partition, prefix, strlen(prefix)) &&
+		    variable_matches(spank, "SLURM_JOB_PARTITION", partition + strlen(prefix)) &&
 		    variable_matches(spank, "SLURM_JOB_ACCOUNT", account) && variable_matches(spank, "SLURM_JOB_USER", user))
-			strcpy(chosen, keys);
+			strcpy(found, word);
 	if (file)
 		fclose(file);
+}
+
+/* Return NO_REQUEUE if that option keeps a batch script from being wrapped, or NULL. */
+static const char *judge_no_requeue(spank_t spank, const char *rules, const char *script, int has_option)
+{
+	char word[TEXT / 2] = "";
+
+	has_option = has_option || cw_mentions(open_text(script), '\n', "#SBATCH*--" NO_REQUEUE "*");
+	/* Only Slurm knows which option wins. A job that it would start again must not fail instead. */
+	if (has_option && !variable_matches(spank, CW_ONCE_VARIABLE, "no") && !cw_mentions(open_text(script), '\n', "#SBATCH*--requeue*"))
+		find_word(spank, rules, ONCE_PREFIX, word);
+	int is_once = !strcmp(word, "yes");
+	is_once ? spank_setenv(spank, CW_ONCE_VARIABLE, "yes", 1) : spank_unsetenv(spank, CW_ONCE_VARIABLE);
+	must_resume = is_once && variable_matches(spank, "SLURM_RESTART_COUNT", "[1-9]*");
+	return has_option && !is_once ? NO_REQUEUE : NULL;
+}
+
+/* The lines `plugins:` have the keys for NCCL's plugins, or "-". Each node decides for itself, since the ranks vote
+ * (docs/internals/policy-plugins.md). */
+static void choose_plugins(spank_t spank, const char *rules, const char *state)
+{
+	char keys[TEXT / 2], chosen[TEXT / 2] = "", declined[128] = "";
+
+	if (fnmatch("@(opted-out|own-wrapper|container)", state, FNM_EXTMATCH) && strcmp(choice, "off"))
+		find_word(spank, rules, PLUGINS_PREFIX, chosen);
 	*keys = '\0';
 	spank_getenv(spank, CW_WITHOUT_VARIABLE, declined, sizeof(declined));
 	for (char *rest = chosen, *key; (key = strsep(&rest, ","));) {
@@ -395,8 +426,9 @@ int slurm_spank_task_init_privileged(spank_t spank, int argc, char **argv)
 	if (argc < 2 || spank_get_item(spank, S_JOB_ARGV, &count, &words) || count < 1)
 		return 0;
 	spank_getenv(spank, STATE, state, sizeof(state));
-	if (step == SLURM_BATCH_SCRIPT && (!*state || atol(state))) {
-		strcpy(state, exception_in(words[0], '\n') ?: "");
+	if (step == SLURM_BATCH_SCRIPT && (!*state || atol(state) || !strcmp(state, NO_REQUEUE))) {
+		const char *reason = exception_in(words[0], '\n');
+		strcpy(state, reason ?: judge_no_requeue(spank, argv[1], words[0], !strcmp(state, NO_REQUEUE)) ?: "");
 		if (!*state && !variable_matches(spank, "SLURM_HET_SIZE", "?*"))
 			decide(spank, job, argv[1], state);
 		*state ? spank_setenv(spank, STATE, state, 1) : spank_unsetenv(spank, STATE);
@@ -488,7 +520,7 @@ static _Noreturn void refuse_request(spank_t spank)
 		strcpy(why, "this node can't run cw-task");
 	else
 		snprintf(why, sizeof(why), "this job is not protected, for the reason `%.40s`", state);
-	dprintf(STDERR_FILENO, REFUSAL, request, why);
+	dprintf(STDERR_FILENO, REFUSAL, *request ? request : "this job", why);
 	_exit(EXIT_FAILURE);
 }
 
@@ -497,7 +529,7 @@ int slurm_spank_task_init(spank_t spank, int argc, char **argv)
 	int must_fork = cw_enter_script(), is_wrapped = wrap(spank, argc ? argv[0] : "", must_fork);
 	char pid[16];
 
-	if (!is_wrapped && *request && number(spank, S_JOB_STEPID) == SLURM_BATCH_SCRIPT)
+	if (!is_wrapped && (*request || must_resume) && number(spank, S_JOB_STEPID) == SLURM_BATCH_SCRIPT)
 		refuse_request(spank);
 	if (!is_wrapped)
 		spank_unsetenv(spank, LINE_VARIABLE);

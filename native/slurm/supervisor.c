@@ -451,8 +451,8 @@ static void give_up_waiting(void)
 	read_tether();
 	if (has_had_tree)
 		fail();
-	if (*cw_variable(REQUEST_VARIABLE)) {
-		dprintf(STDERR_FILENO, REFUSAL, cw_variable(REQUEST_VARIABLE), "a node's agent, the cluster store or the repository does not answer");
+	if (cw_must_resume(task)) {
+		dprintf(STDERR_FILENO, REFUSAL, cw_must_resume(task), "a node's agent, the cluster store or the repository does not answer");
 		_exit(EXIT_FAILURE);
 	}
 	/* As coordinator/records/slurm/starts_anew.py words it. The policy runner counts this start. */

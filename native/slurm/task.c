@@ -38,6 +38,15 @@ void cw_execute(const struct task *task)
 	_exit(error);
 }
 
+const char *cw_must_resume(const struct task *task)
+{
+	if (*cw_variable(REQUEST_VARIABLE))
+		return cw_variable(REQUEST_VARIABLE);
+	/* A step asks only after a requeue. */
+	int is_requeued = task->restarts || !task->is_batch;
+	return is_requeued && !strcmp(cw_variable(CW_ONCE_VARIABLE), "yes") ? "this job" : NULL;
+}
+
 void cw_end_with(int status)
 {
 	sigset_t fatal;
@@ -123,9 +132,9 @@ static int read_plugins_variables(struct task *task, int argc, char **argv)
 static _Noreturn void run_unprotected(const struct task *task)
 {
 	cw_add_only_plugins();
-	if (!task->is_batch || task->container || !getenv(REQUEST_VARIABLE))
+	if (!task->is_batch || task->container || !cw_must_resume(task))
 		cw_execute(task);
-	dprintf(STDERR_FILENO, REFUSAL, getenv(REQUEST_VARIABLE), "its wrapper could not start");
+	dprintf(STDERR_FILENO, REFUSAL, cw_must_resume(task), "its wrapper could not start");
 	_exit(EXIT_FAILURE);
 }
 

@@ -3,6 +3,7 @@
 #define CW_TASK_H
 
 #include "image_stamp.h"
+#include "no_requeue.h"
 
 #include <signal.h>
 
@@ -48,6 +49,9 @@ struct task {
 
 /* Execute the task's command, or fail as Slurm would. */
 _Noreturn void cw_execute(const struct task *task);
+
+/* Return what a task is to resume if it must fail in place of a start from the top; else NULL. */
+const char *cw_must_resume(const struct task *task);
 
 /* Exit or die, with this status of wait(2). */
 _Noreturn void cw_end_with(int status);

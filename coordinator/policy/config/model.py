@@ -445,6 +445,10 @@ class JobPolicy(PolicyOptions):
     """What becomes of the selected jobs that know nothing of cw-snapshot. Pods default to `protect`."""
     resume_wait: Interval = timedelta(minutes=10)
     """How long such a job waits at a restart for an agent, the cluster store or the repository."""
+    resume_or_fail: bool = False
+    """Whether Slurm jobs with `--no-requeue` are protected too. They are requeued to resume, and fail if they
+    can't.
+    """
 
     @property
     def is_for_slurms_plugin(self) -> bool:

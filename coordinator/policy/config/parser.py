@@ -165,6 +165,8 @@ def _unfit_for_unchanged_jobs(policy: JobPolicy, defaults: PolicyOptions) -> Ite
     selector = policy.selector
     is_for_pods = selector.scheduler == "kubernetes"
     suits_slurm = selector.scheduler == "slurm" and not (selector.job_id or selector.labels)
+    if policy.resume_or_fail and not policy.is_for_slurms_plugin:
+        yield ("resume_or_fail",), "is only for `unchanged_jobs` under Slurm; pods have `ignoreDisruptions`"
     if not policy.unchanged_jobs:
         if "resume_wait" in policy.model_fields_set and not is_for_pods:
             yield ("resume_wait",), "does nothing without `unchanged_jobs`"

@@ -107,7 +107,10 @@ SLURM_TEXTS = _COMMON_TEXTS | {
         "it runs cw-snapshot or cw-standby itself, and this policy runner does not snapshot it",
         "remove that command and rely on the plugin, add --nodes to it, or start a policy runner on its node",
     ),
-    "no-requeue": ("Slurm is not allowed to requeue it", "submit it with --requeue"),
+    "no-requeue": (
+        "Slurm is not allowed to requeue it",
+        "submit it with --requeue; for --no-requeue, the administrator can set `resume_or_fail`",
+    ),
     "short-notice": (
         "Slurm would cancel it at a preemption, before it is saved",
         "raise GraceTime, or set PreemptMode=REQUEUE, on its partition or QOS; with a private /tmp, also "

@@ -44,6 +44,8 @@ class WrappedTask(TypedDict):
     hook: NotRequired[Literal["same-step", "mirror"]]
     """Present if it has the same-step hook."""
     began: float
+    has_no_second_start: bool
+    """Whether its job has `--no-requeue`, and is to resume or fail; only for rank 0."""
     choice: str
     declined: list[str]
     """The features that its job has opted out of; only for rank 0."""

@@ -56,6 +56,7 @@ class FleetRule:
     same_step: bool = False
     mirror: int = 0
     """As in `JobRules`."""
+    resume_or_fail: bool = False
 
     def covers_partition(self, partition: str) -> bool:
         return _matches_any(partition, self.partitions)

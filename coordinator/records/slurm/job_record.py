@@ -16,7 +16,7 @@ unfinished one of an earlier attempt. The record changes in this order:
 
 Invariant: a step is resumed only if it has not finished, the last attempt is known to have ended by a
 preemption, a node's failure or our own requeue, and the new step has the same command, working folder,
-variables and number of tasks. A job with `inherited` work resumes after any requeue, and gives up nothing.
+variables and number of tasks. A job that `must_resume` does so after any requeue, and gives up nothing.
 """
 
 from __future__ import annotations
@@ -120,6 +120,8 @@ class SlurmJobRecord:
     script: str = ""
     """The path of its batch script; empty if that is unknown."""
     inherited: SlurmInheritance | None = None
+    resumes_or_fails: bool = False
+    """Whether it has `--no-requeue`, and its policy has `resume_or_fail`."""
     recovery: RecoverOptions | None = None
     """From its policy, when it last ran."""
     fault_tries: int = 0
@@ -178,6 +180,11 @@ class SlurmJobRecord:
     has_completed: bool = False
     """Whether it has succeeded then, with all its steps."""
     version: Literal[1] = 1
+
+    @property
+    def must_resume(self) -> bool:
+        """Whether it fails wherever another job would start from the top (`slurm/rules/refusals.py`)."""
+        return self.resumes_or_fails or self.inherited is not None
 
     @property
     def unfinished(self) -> list[ProtectedStep]:
@@ -239,7 +246,7 @@ class SlurmJobRecord:
         # A script may probe its servers with short steps, more or less often than before.
         if any(step.members for step in self.resumable):
             numbers += map(str, range(min(last + _MOST_PROBES, _MOST_ASKING_STEPS)))
-        elif self.inherited:  # its script may have lost an earlier step that was too short to be recorded
+        elif self.must_resume:  # its script may have lost an earlier step that was too short to be recorded
             numbers += map(str, range(min(last, _MOST_ASKING_STEPS)))
         return list(dict.fromkeys(numbers))
 
@@ -373,7 +380,7 @@ class SlurmJobRecord:
             self._note_end(step, started, min(queued_at or started, started))
         untold = self._untold()
         has_run = self.has_run
-        is_unexplained = has_run and not (self.cause.resumes or self.inherited)
+        is_unexplained = has_run and not (self.cause.resumes or self.must_resume)
         # The job may have started from the top in an attempt of which we know nothing.
         has_missed_attempt = attempt > self.attempt + 1
         if not (has_run or has_missed_attempt or self.is_doubtful):
@@ -389,7 +396,7 @@ class SlurmJobRecord:
             # Since 24.05, Slurm requeues such a job too. Resumed, it would repeat its successor's work.
             why = f"it has submitted job {self.successor}, which may have gone on with its work"
             self._abandon_all(why, OutcomeCause.OWN_RESTART)
-        elif self.is_doubtful and (is_unexplained or has_missed_attempt) and not self.inherited:
+        elif self.is_doubtful and (is_unexplained or has_missed_attempt) and not self.must_resume:
             why = "the cluster store has lost what became of the job after its snapshot"
             self._abandon_all(why, OutcomeCause.RECORD_LOST)
         elif is_unexplained:
@@ -556,7 +563,7 @@ class SlurmJobRecord:
 
     def _note_twins_restart(self, step: ProtectedStep, ended_at: float) -> None:
         """A step that has ended on trial may yet fail because of that resume, and keeps its new start."""
-        if self.inherited:
+        if self.must_resume:
             step.would_have_restarted = False
             return
         start = self.starts.get(step.step)

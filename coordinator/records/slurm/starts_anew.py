@@ -33,7 +33,7 @@ def rule_out_passed_work(documents: SlurmDocuments, record: SlurmJobRecord) -> S
 
 def give_up_at_end(documents: SlurmDocuments, record: SlurmJobRecord) -> tuple[SlurmJobRecord, str]:
     """Give up and count what an ending job has passed by. Return the record, and the line if there is one."""
-    if record.inherited or not passed_by(record):
+    if record.must_resume or not passed_by(record):
         return record, ""
     record = rule_out_passed_work(documents, record)
     line = f"the job has run from the top, because {record.why_anew}" if record.ruled_out else ""

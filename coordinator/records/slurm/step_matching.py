@@ -38,8 +38,10 @@ def match_step(
         return
     before = "at its snapshot" if inherited else "before the requeue"
     gang = next((step for step in record.resumable if step.members and number in step.numbers), None)
-    is_replacing = namesakes and (inherited or not (gang and _may_have_probes(gang)))
-    if saved and (inherited or saved.step == number):
+    is_replacing = namesakes and (record.must_resume or not (gang and _may_have_probes(gang)))
+    if gang and any(start.id == gang.id for start in record.starts.values()):
+        is_replacing = False  # an earlier member has given the cause for all
+    if saved and (record.must_resume or saved.step == number):
         why = f"step {number} {difference} than {before}"
     elif is_replacing and not _has_finished_before(record, digests, variables):
         why = f"step {number} has another command, folder, environment or size than {before}"

@@ -59,17 +59,17 @@ def _roots(daemon: int, uid: int, settings: Settings) -> Iterator[int]:
 
 def _processes(roots: list[int]) -> list[ProcessInfo]:
     """Return these processes and their descendants, without ours."""
-    found = {}
+    names = {}
     pending = list(roots)
     while pending:
         pid = pending.pop()
         with dropping(OSError, procfs.ProcessGoneError):  # it has exited
             name = procfs.read_stat(pid).comm
             # An srun is connected to the slurmstepd of each of its nodes, which is Slurm's own affair.
-            if pid not in found and name != "srun":
-                found[pid] = name
+            if pid not in names and name != "srun":
+                names[pid] = name
                 pending += procfs.children(pid)
-    own = [TreeProcess(pid, pid, zombie=False) for pid, name in found.items() if name not in _OUR_PROGRAMS]
+    own = [TreeProcess(pid, pid, zombie=False) for pid, name in names.items() if name not in _OUR_PROGRAMS]
     return process_info.gather(Tree(own[0], tuple(own))) if own else []
 
 

@@ -49,13 +49,13 @@ from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.slurm.node import containers, finished_jobs, gang_places, gang_start, on_request
 from cw_snapshot.coordinator.slurm.node.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.slurm.node.handlers import trees_of_task
+from cw_snapshot.coordinator.slurm.node.task_facts import has_no_second_start
 from cw_snapshot.coordinator.slurm.node.tasks import submission_of, wrapped_task
 from cw_snapshot.coordinator.slurm.rules.attempts import enter_attempt, is_of_another_job, reopened
 from cw_snapshot.coordinator.slurm.rules.dated_names import name_missed_later, script_of
 from cw_snapshot.coordinator.slurm.rules.notices import requeue
 from cw_snapshot.coordinator.slurm.rules.old_trees import end_old_trees
 from cw_snapshot.coordinator.slurm.rules.rebuilding import may_be_behind, rebuild_record
-from cw_snapshot.coordinator.slurm.rules.refusals import FAILS, refusal_line
 from cw_snapshot.coordinator.slurm.rules.steering import requeues_for_other_nodes
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
@@ -113,9 +113,7 @@ def _decide(caller: CallingTask, seconds_left: int) -> str:
         return _begin_script(caller, record, seconds_left)
     if record:
         return _follow_start(caller.alone, record, seconds_left)
-    request = on_request.request_of(caller)
-    why = "the cluster store has lost its record"
-    return f"{FAILS} {refusal_line(request, why)}" if request else "start -"
+    return on_request.answer_without_record(caller)
 
 
 def _begin_script(caller: CallingTask, record: SlurmJobRecord | None, seconds_left: int) -> str:
@@ -124,7 +122,7 @@ def _begin_script(caller: CallingTask, record: SlurmJobRecord | None, seconds_le
     is_complete = last_check(documents.store).is_recent(runtime.time())
     request = on_request.request_of(caller)
     if record is None and is_complete and not (request or documents.named(str(caller.step.job))):
-        return "start -"
+        return on_request.answer_without_record(caller)
     job = slurm_queue.single_job(caller.step.job)
     if job is None:
         return "wait"
@@ -147,8 +145,11 @@ def _begin_script(caller: CallingTask, record: SlurmJobRecord | None, seconds_le
             if caller.facts.wait_seconds - seconds_left < min(_REBUILD_SECONDS, caller.facts.wait_seconds):
                 return "wait"
     if record is None:
-        return "start -"
+        return on_request.answer_without_record(caller)
 
+    # The record lacks that if the runner has made it after a loss of the store.
+    if has_no_second_start(environment_of(caller.peer.pid)):
+        record = documents.change_if_needed(record, lambda stored: setattr(stored, "resumes_or_fails", True))
     if record.attempt < job.attempt:
         record = enter_attempt(caller.settings, documents, record, job)
     return _begin_attempt(caller, record, job, seconds_left)

@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.slurm.node.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.slurm.node.tasks import submission_of
 from cw_snapshot.coordinator.slurm.rules.rebuilding import with_fleet_repository
-from cw_snapshot.coordinator.slurm.rules.refusals import FAILS, refuse
+from cw_snapshot.coordinator.slurm.rules.refusals import FAILS, refuse, what_to_resume
 from cw_snapshot.coordinator.slurm.rules.taking_over import good_snapshots
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -48,15 +48,15 @@ def answer(caller: CallingTask, wait_status: int) -> str:
     # A script that succeeds may leave a step running in the background.
     has_failed = wait_status or is_signalled or any(step.has_failed for step in record.left_unfinished)
     is_unfinished = bool((has_failed or _may_expect_requeue(record)) and record.left_unfinished)
-    if not ((record.inherited and missed) or is_unfinished):
+    if not ((record.must_resume and missed) or is_unfinished):
         return "pass"
     job = slurm_queue.single_job(record.number)
     if not (job and job.attempt == record.attempt) or (job.holds_nodes and job.preempted):
         return "pass"  # it is requeued, or may be
-    if record.inherited and missed and job.runs:
+    if record.must_resume and missed and job.runs:
         why = f"its script has ended without resuming step {missed[0].step}"
         objection = StartAnew(OutcomeCause.CHANGED, why)
-        _tell(caller, refuse(caller.documents, record, record.inherited.request, objection))
+        _tell(caller, refuse(caller.documents, record, what_to_resume(record), objection))
         return "pass" if wait_status else FAILS
     _tell_way_back(caller, record, has_failed=bool(has_failed))
     return "pass"

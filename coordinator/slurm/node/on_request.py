@@ -1,4 +1,6 @@
-"""What `on_begin.py` does for a job of `sbatch --snapshot-from`: it inherits saved steps, or it fails."""
+"""What `on_begin.py` does for a job of `sbatch --snapshot-from`: it inherits saved steps, or it fails.
+A job of `--no-requeue` fails alike.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +15,17 @@ from cw_snapshot.coordinator.records.slurm.record_parts import INHERITED
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.slurm.node.caller import CallingTask
+from cw_snapshot.coordinator.slurm.node.task_facts import has_no_second_start
 from cw_snapshot.coordinator.slurm.rules.attempts import is_of_another_job, new_record
 from cw_snapshot.coordinator.slurm.rules.rebuilding import with_fleet_repository
-from cw_snapshot.coordinator.slurm.rules.refusals import FAILS, end_script, refusal_line, refuse, why_refused
+from cw_snapshot.coordinator.slurm.rules.refusals import (
+    FAILS,
+    end_script,
+    refusal_line,
+    refuse,
+    what_to_resume,
+    why_refused,
+)
 from cw_snapshot.coordinator.slurm.rules.taking_over import RequestRefusedError, StillEndingError, take_over
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -25,6 +35,16 @@ def request_of(caller: CallingTask) -> str:
     """Return the job's `--snapshot-from`; empty without one."""
     text = environment_of(caller.peer.pid).get("SLURM_CW_SNAPSHOT_FROM", "")
     return text.encode(errors="replace").decode()
+
+
+def answer_without_record(caller: CallingTask) -> str:
+    """Return the answer to a task of a requeued job that has no saved work, as far as the store knows."""
+    request = request_of(caller) or str(caller.step.job) * has_no_second_start(
+        environment_of(caller.peer.pid)
+    )
+    return (
+        f"{FAILS} {refusal_line(request, 'the cluster store has no record of it')}" if request else "start -"
+    )
 
 
 def inherit(caller: CallingTask, job: SqueueJob, request: str, seconds_left: int) -> SlurmJobRecord | str:
@@ -63,7 +83,7 @@ def refuse_script(caller: CallingTask, record: SlurmJobRecord, job: SqueueJob) -
         objection: StartAnew | None = StartAnew(OutcomeCause.OWN_RESTART, why)
     else:
         objection = why_refused(record, BATCH)
-    if not objection and record.inherited and not record.resumable:
+    if not objection and record.must_resume and not record.resumable:
         objection = StartAnew(OutcomeCause.OWN_END, "it was requeued, and has no saved step left")
     return f"{FAILS} {refuse(caller.documents, record, job.name, objection)}" if objection else ""
 
@@ -74,9 +94,9 @@ def refuse_step(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) 
     The batch script is killed first. It would take the step's failure for its end, and run its next line.
     """
     objection = why_refused(record, caller.step.step)
-    if not (objection and record.inherited):
+    if not objection:
         return ""
-    request = record.inherited.request
+    request = what_to_resume(record)
     if caller.step.step == BATCH and not caller.facts.container:
         return f"{FAILS} {refuse(caller.documents, record, request, objection)}"
     if record.is_refused:

@@ -49,6 +49,7 @@ from cw_snapshot.coordinator.slurm.node.handlers import has_handler, sessions_of
 from cw_snapshot.coordinator.slurm.node.on_exit import OVERTIME_SECONDS
 from cw_snapshot.coordinator.slurm.node.same_step import seconds_to_hold
 from cw_snapshot.coordinator.slurm.node.saver_start import has_saver, keep_saver
+from cw_snapshot.coordinator.slurm.node.task_facts import has_no_second_start
 from cw_snapshot.coordinator.slurm.rules.notices import (
     announces_limit,
     ask_for_saves,
@@ -57,6 +58,7 @@ from cw_snapshot.coordinator.slurm.rules.notices import (
     requeue,
 )
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, SlurmStepId
 
@@ -192,18 +194,24 @@ def note_unexplained_signal(caller: CallingTask, came_at: float) -> None:
         caller.documents.change_if_needed(record, note)
 
 
-def may_be_saved(job: SqueueJob, record: SlurmJobRecord | None, step: str) -> bool:
-    """Return False if a preempted job's step is known not to be protected, or has no grace time left."""
+def may_be_saved(
+    job: SqueueJob, record: SlurmJobRecord | None, step: str, *, may_return: bool = False
+) -> bool:
+    """Return False if a preempted job's step is known not to be protected, or has no grace time left.
+
+    :param may_return: we would let Slurm requeue it, although it may not yet.
+    """
     reason = record.reasons.get(step) if record else None
     # These reasons are not final: the runner checks them again at a preemption.
     has_lasting_obstacle = reason and reason.code not in ("no-agent", "tasks-ended", "too-young")
-    return job.runs and job.may_requeue and not has_lasting_obstacle
+    return job.runs and (job.may_requeue or may_return) and not has_lasting_obstacle
 
 
 def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
     """Enter the notice in the job's record, and return the state of the step's save; None without one."""
     record = _note_preemption(caller, job) if job.preempted else _current_record(caller, job)
-    if not may_be_saved(job, record, caller.step.step):
+    may_return = has_no_second_start(environment_of(caller.peer.pid))
+    if not may_be_saved(job, record, caller.step.step, may_return=may_return):
         return None
     if not job.preempted:
         return _state_at_limit(caller, job, record) if record else None

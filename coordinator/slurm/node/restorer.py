@@ -521,7 +521,7 @@ def _has_other_layout(saved: ProtectedStep, survey: StepSurvey) -> bool:
     # Members that don't talk share no communicator, and Slurm places them in any order.
     if any(member.is_called for member in saved.members):
         pairs.append((saved, survey))
-    return any(step.layout not in ("", found.layout) for step, found in pairs)
+    return any(step.layout not in ("", present.layout) for step, present in pairs)
 
 
 def _nodes_at_fault(error: CwError, survey: StepSurvey) -> set[str]:

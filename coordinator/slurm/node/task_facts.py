@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 
 from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
 from cw_snapshot.coordinator.protocol.lifecycle import opt_out
@@ -12,6 +13,11 @@ from cw_snapshot.coordinator.records.slurm import step_variables
 from cw_snapshot.coordinator.records.slurm.local_tasks import WrapperFacts
 from cw_snapshot.coordinator.slurm.rules.dated_names import digest_of_dates
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
+
+
+def has_no_second_start(variables: Mapping[str, str]) -> bool:
+    """Return whether the plugin has marked a job as one that resumes or fails (native/slurm/no_requeue.h)."""
+    return variables.get("SLURM_CW_SNAPSHOT_ONCE") == "yes"
 
 
 def task_of(pid: int, starttime: int, facts: WrapperFacts) -> WrappedTask:
@@ -27,6 +33,7 @@ def task_of(pid: int, starttime: int, facts: WrapperFacts) -> WrappedTask:
         "tether": facts.tether,
         "gpu": facts.gpu,
         "began": facts.began,
+        "has_no_second_start": has_no_second_start(variables),
         "choice": facts.choice,
         "declined": sorted(opt_out.features_in(variables.get(opt_out.VARIABLE, ""))),
         "command": [] if facts.rank else facts.command,

@@ -89,7 +89,7 @@ def save_preempted(settings: Settings, job_ids: Mapping[str, str]) -> None:
     if current_leader(documents.store):
         return
     for job in slurm_queue.active_jobs(f"--jobs={','.join(numbers)}"):
-        if job.runs and job.preempted and job.may_requeue:
+        if job.runs and job.preempted:
             _save(settings, documents, job, job_ids)
 
 
@@ -98,7 +98,7 @@ def _save(settings: Settings, documents: SlurmDocuments, job: SqueueJob, job_ids
     record = documents.find(job.number, job.uid)
     if not (fleet and record) or record.attempt != job.attempt or record.save == "failed":
         return
-    step = record.running_step(BATCH)
+    step = record.running_step(BATCH) if job.may_requeue or record.resumes_or_fails else None
     rule = rule_for(fleet.rules, job.partition, job.account, job.user)
     is_protected = step and step.id in job_ids and BATCH not in record.reasons
     if is_protected and rule and rule.mode == "protect" and rule.save:

@@ -45,8 +45,8 @@ class JobLinks:
     def ask(cls, cluster: Cluster, job: SqueueJob, numbers: Collection[str]) -> JobLinks:
         """Ask the job's nodes about these steps, unless there is only one."""
         steps = {f"{job.number}.{number}": (job.uid, job.nodes) for number in numbers}
-        found = links_of_steps(cluster, steps) if len(steps) > 1 else {}
-        return cls({name.partition(".")[2]: links for name, links in found.items()})
+        by_step = links_of_steps(cluster, steps) if len(steps) > 1 else {}
+        return cls({name.partition(".")[2]: links for name, links in by_step.items()})
 
     @cached_property
     def _pairs(self) -> list[tuple[str, str, str]]:

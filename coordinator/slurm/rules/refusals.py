@@ -1,5 +1,6 @@
-"""Fails a job of `sbatch --snapshot-from` wherever another job would start from the top. That is counted
-here, and the line for the job's output is made here. Its saved work stays, so a requeue tries again.
+"""Fails a job of `sbatch --snapshot-from` or `--no-requeue` wherever another job would start from the top.
+That is counted here, and the line for the job's output is made here. Its saved work stays, so a requeue tries
+again.
 """
 
 from __future__ import annotations
@@ -27,12 +28,16 @@ FAILS = "finished 256"
 
 def why_refused(record: SlurmJobRecord, number: str) -> StartAnew | None:
     """Return why the job must fail in place of starting this step's tasks; None if they may start."""
-    replaced = record.replaced_by(number) if record.inherited else []
+    replaced = record.replaced_by(number) if record.must_resume else []
     if not replaced:
         return None
     if replaced[0].anew_cause:
         return StartAnew(OutcomeCause(replaced[0].anew_cause), replaced[0].anew_why)
     return StartAnew(OutcomeCause(record.starts[number].cause), record.starts[number].why)
+
+
+def what_to_resume(record: SlurmJobRecord) -> str:
+    return record.inherited.request if record.inherited else name_of(record)
 
 
 def refusal_line(request: str, why: str) -> str:

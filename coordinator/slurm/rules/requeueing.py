@@ -379,6 +379,8 @@ class JobRequeuer:
             stored.is_held = job.is_held
             stored.note_cause(RequeueCause.SAVED)
 
+        if record.resumes_or_fails and not job.may_requeue:
+            slurm_queue.allow_requeue(job, is_allowed=True)
         self._documents.change(record, conclude)
         began = runtime.time()
         if kills_at:

@@ -160,6 +160,8 @@ def objection_to(
     step_reasons += [
         UnprotectedReason(CHANGING_COMMAND, step.forecast) for step in record.running if step.forecast
     ]
+    if record.running and not job.may_requeue:  # the runner allows that after its first snapshot
+        step_reasons.append(UnprotectedReason("too-young" if record.resumes_or_fails else "no-requeue"))
     if observed_steps(record) and not is_taken:
         return by_slurms_facts(job, fleet) or _objection_to_observed(record)
     if not is_taken:
@@ -185,11 +187,12 @@ def _objection_to_observed(record: SlurmJobRecord) -> UnprotectedReason:
 
 def by_slurms_facts(job: SqueueJob, fleet: FleetDocument) -> UnprotectedReason | None:
     """Return why a job is not protected whatever its nodes say."""
-    if rule_for(fleet.rules, job.partition, job.account, job.user) is None:
+    rule = rule_for(fleet.rules, job.partition, job.account, job.user)
+    if rule is None:
         return UnprotectedReason("not-selected")
     if not job.is_batch:
         return UnprotectedReason("interactive")
-    if not job.may_requeue:
+    if not (job.may_requeue or rule.resume_or_fail):
         return UnprotectedReason("no-requeue")
     if "+" in job.name:
         return UnprotectedReason("heterogeneous")

@@ -376,6 +376,7 @@ class StepAdopter:
         def add(stored: SlurmJobRecord) -> None:
             if stored.running_step(step) is None:  # it may have been restored since the record was read
                 stored.add_step(protected_step)
+            stored.resumes_or_fails |= first_task["has_no_second_start"] and not selected.job.may_requeue
             stored.continues = first_task["choice"] == "continue"
 
         selected.record = self._documents.change(selected.record, add)
@@ -527,6 +528,9 @@ def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> Un
     if reason:
         return reason
 
+    # Without the option, as with JobRequeue=0, the plugin could not keep it from a start from the top.
+    if survey.is_complete and not (selected.job.may_requeue or survey.tasks[0]["has_no_second_start"]):
+        return UnprotectedReason("no-requeue")
     script_obstacle = _why_script_waits(selected) if step == BATCH else None
     if script_obstacle:
         return script_obstacle

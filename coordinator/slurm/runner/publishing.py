@@ -39,6 +39,7 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
             nccl_plugins=rules_by_policy[policy.name].nccl_plugins,
             same_step=rules_by_policy[policy.name].same_step,
             mirror=rules_by_policy[policy.name].mirror,
+            resume_or_fail=policy.resume_or_fail,
         )
         for policy in document.policies
         if policy.unchanged_jobs and policy.is_for_slurms_plugin
@@ -71,10 +72,10 @@ def plugin_text(fleet: FleetDocument) -> str:
     """Return the text of the file that native/slurm/spank.c reads.
 
     A line is `PARTITION ACCOUNT USER WAIT_SECONDS [same-step|mirror] [NAME=VALUE...]`, or
-    `PARTITION ACCOUNT USER -` for jobs that are not to be protected. The lines for NCCL's plugins follow.
+    `PARTITION ACCOUNT USER -` for jobs that are not to be protected. Further lines follow.
     """
     if fleet.obstacle:
-        return _nccl_plugin_lines(fleet)
+        return _further_lines(fleet)
     lines = []
     for rule in fleet.rules:
         environment = shared_variables(gpu=rule.gpu)
@@ -85,19 +86,25 @@ def plugin_text(fleet: FleetDocument) -> str:
             " ".join([*names, *options]) + "\n"
             for names in product(rule.partitions, rule.accounts, rule.users)
         ]
-    return "".join(lines) + _nccl_plugin_lines(fleet)
+    return "".join(lines) + _further_lines(fleet)
 
 
-def _nccl_plugin_lines(fleet: FleetDocument) -> str:
-    """Return the lines `plugins:PARTITION ACCOUNT USER KEYS`, with commas between the keys, or `-` for none.
+def _further_lines(fleet: FleetDocument) -> str:
+    """Return the lines `plugins:PARTITION ACCOUNT USER KEYS`, with commas between the keys, and the lines
+    `once:PARTITION ACCOUNT USER yes` for `resume_or_fail`. Either ends in `-` for none.
 
     A site's plugin outlives an upgrade. One that does not know these lines takes them for other partitions'.
     """
-    if fleet.is_off or not any(rule.nccl_plugins for rule in fleet.rules):
-        return ""
+    words = {
+        "plugins": ["" if fleet.is_off else ",".join(rule.nccl_plugins) for rule in fleet.rules],
+        # They stay while protection is off, so that a job which waits in the queue then fails.
+        "once": ["yes" * rule.resume_or_fail for rule in fleet.rules],
+    }
     return "".join(
-        f"plugins:{' '.join(names)} {','.join(rule.nccl_plugins) or '-'}\n"
-        for rule in fleet.rules
+        f"{prefix}:{' '.join(names)} {word or '-'}\n"
+        for prefix, of_rules in words.items()
+        if any(of_rules)
+        for rule, word in zip(fleet.rules, of_rules, strict=True)
         for names in product(rule.partitions, rule.accounts, rule.users)
     )
 

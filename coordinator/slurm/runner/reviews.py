@@ -111,8 +111,8 @@ class StepReviewer:
             if script is not None and survey.is_complete:
                 nodes = selected.job.nodes
                 whys = (
-                    why_not_resumed(record, single, found.tasks[0], script, nodes, runtime.time())
-                    for single, found in zip(step.singles, survey.singles, strict=True)
+                    why_not_resumed(record, single, waiting.tasks[0], script, nodes, runtime.time())
+                    for single, waiting in zip(step.singles, survey.singles, strict=True)
                 )
                 forecasts[step.id] = next(filter(None, whys), "")
 

@@ -1,7 +1,7 @@
 """Gives up saved work for tasks that have started from the top without an agent's answer.
 
 Their wrappers have waited in vain, were not told to ask, or are missing. `slurm/node/on_begin.py` does the
-same for the tasks that get an answer. A job of `sbatch --snapshot-from` is ended instead.
+same for the tasks that get an answer. A job that must resume is ended instead.
 """
 
 from __future__ import annotations
@@ -24,7 +24,13 @@ from cw_snapshot.coordinator.records.slurm.starts_anew import (
 )
 from cw_snapshot.coordinator.records.slurm.step_matching import awaits_steps, lookalike
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
-from cw_snapshot.coordinator.slurm.rules.refusals import end_script, refusal_line, refuse, why_refused
+from cw_snapshot.coordinator.slurm.rules.refusals import (
+    end_script,
+    refusal_line,
+    refuse,
+    what_to_resume,
+    why_refused,
+)
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
@@ -106,8 +112,8 @@ def _give_up(
     if not record.replaced_by(number):
         return record
     objection = why_refused(record, number)
-    if objection and record.inherited:
-        asked = record.inherited.request
+    if objection:
+        asked = what_to_resume(record)
         if not record.is_refused and end_script(cluster, job, refusal_line(asked, objection.why)):
             refuse(documents, record, asked, objection)
         return record

@@ -51,6 +51,7 @@ from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.records.store_check import RENEW_SECONDS, StoreChecker
 from cw_snapshot.coordinator.records.unprotected import read_node_faults
 from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
 from cw_snapshot.coordinator.schedulers.slurm_load import ListingPace
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.schedulers.slurm_waiting import QueueEntry
@@ -71,7 +72,7 @@ from cw_snapshot.coordinator.slurm.rules.steps import (
 from cw_snapshot.coordinator.slurm.rules.terms import NoticeTermsReader
 from cw_snapshot.coordinator.slurm.rules.view import JobSnapshotStatus, SlurmFacts, by_slurms_facts, view_of
 from cw_snapshot.coordinator.slurm.rules.waiting import waiting_jobs
-from cw_snapshot.coordinator.slurm.runner import expiry, holds, publishing, recovery, saving
+from cw_snapshot.coordinator.slurm.runner import expiry, holds, no_requeue, publishing, recovery, saving
 from cw_snapshot.coordinator.slurm.runner.adoption import SelectedJob, StepAdopter
 from cw_snapshot.coordinator.slurm.runner.interruptions import InterruptionCounter
 from cw_snapshot.coordinator.slurm.runner.reviews import StepReviewer
@@ -480,6 +481,8 @@ class SlurmWatcher:
                 own_missing = missing.get(job.number, NONE_MISSING)
                 record = self._tracker.follow(job, records.get(job.number), own_steps, own_missing)
                 record = recovery.with_recovery(self._documents, record, rule)
+                with dropping(SlurmRefusedError):  # the next look tries again
+                    no_requeue.follow_saved_work(self._documents, job, record, self._log)
                 if rule.mode != "protect" and (record.resumable or record.ruled_out):
                     cluster = self._cluster()
                     record = note_unprotected_attempt(

@@ -86,7 +86,7 @@ PUBLIC = [
         "-N2",
         f"cat >task.sh <<'END'\n#!/bin/bash\n{_FIRST_NODE}$TRAIN\nEND\nchmod +x task.sh\nsrun ./task.sh",
     ),
-    Shape("no-requeue", "`--no-requeue`", "-N1 --no-requeue", "srun $TRAIN", "no-requeue"),
+    Shape("no-requeue", "`--no-requeue`", "-N1 --no-requeue", "srun $TRAIN", reason_at_defaults="no-requeue"),
     Shape(
         "address-step-first",
         "a step finds the first node's address; `torchrun --rdzv_id $RANDOM`",

@@ -86,7 +86,7 @@ def preempt(
     slurm = site.slurm
     slurm.run("scontrol", "update", "PartitionName=main", "OverSubscribe=FORCE:16")
     slurm.run("scontrol", "update", f"NodeName={NEW_NODES}", "State=DRAIN", "Reason=later")
-    site.write_policy(start_after="1s")
+    site.write_policy(start_after="1s", more="resume_or_fail: true")
     ours = [ShapeJob(site, shape, variables) for shape in shapes]
     twins = [ShapeJob(site, shape, variables, "--snapshot=off") for shape in shapes]
     jobs = ours + twins

@@ -76,7 +76,7 @@ def test_a_step_joins_unless_that_has_a_price_and_then_only_on_evidence(fields, 
     assert gangs.partner_of(record, new).id == "job.0"
 
 
-@pytest.mark.parametrize("order", permutations(range(3)))
+@pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_members_resume_together_whatever_numbers_they_get(order):
     record = requeued(with_gang())
     for number, place in enumerate(order):

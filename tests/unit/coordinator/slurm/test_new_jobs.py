@@ -280,7 +280,7 @@ def test_the_late_end_of_the_old_job_leaves_the_new_one_protected(site):
 
 def adopt(site, step, shell, of_step):
     """Record job 7's variables as the runner would, take it, and end it."""
-    task = {"size": 2, "folder": "/", "command": ["train"], "variables": "", "dates": ""}
+    task = {"size": 2, "folder": "/", "command": ["train"], "variables": "", "dates": "", "began": 0}
     task["each_variable"] = step_variables.digests_by_name(of_step)
     if step == "batch":
         task["container"] = {"number": 1, **task}

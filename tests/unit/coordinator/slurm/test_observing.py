@@ -45,7 +45,7 @@ def observe(recorded, monkeypatch):
             survey = StepSurvey(reason=UnprotectedReason("no-plugin"))
             survey.unwrapped = StepSurvey(unknown=set(answer["unknown"]))
             survey.unwrapped.add("n1", answer)
-            adopter._review(selected(recorded), step, survey, None, step)
+            adopter._review(selected(recorded), step, survey, None)
             return survey
 
         yield look
