@@ -57,21 +57,9 @@ def has_lost_members(step: ProtectedStep) -> bool:
 
 def regrouped(record: SlurmJobRecord, step: ProtectedStep, new: Sequence[ProtectedStep]) -> ProtectedStep:
     """Return a step or gang without its finished members, and with these new ones."""
-    used_ids = {part.id for other in (step, *record.steps) for part in (other, *other.members)}
-    free_ids = (job for job in (f"{step.id}-m{number}" for number in count()) if job not in used_ids)
-    members = [member for member in step.members if member.state != "finished"] if step.members else []
-    joining = new if step.members else [step, *new]
     # The time for which the job has waited in the queue is no part of a lead.
-    step_began = max(step.began, record.started)
-    began = max([step_began, *(single.began for single in new)])
-    members = [replace(member, lead=member.lead + began - step_began) for member in members]
-    for single in joining:
-        lead = began - max(single.began, record.started)
-        member = ProtectedStep(next(free_ids), "", single.attempt, 0, single.digests, single.adopted)
-        members.append(replace(_with_command(member, single), lead=lead))
-    least = min(member.lead for member in members)
-    members = [replace(member, lead=member.lead - least) for member in members]
-
+    began = max([step.began, record.started, *(single.began for single in new)])
+    members = _members(record, step, new, began)
     whole = members[0] if len(members) == 1 else _as_one(members)
     return replace(
         _with_command(step, whole),
@@ -85,6 +73,22 @@ def regrouped(record: SlurmJobRecord, step: ProtectedStep, new: Sequence[Protect
         forecast="",
         requested_snapshot="",
     )
+
+
+def _members(
+    record: SlurmJobRecord, step: ProtectedStep, new: Sequence[ProtectedStep], last_began: float
+) -> list[ProtectedStep]:
+    used_ids = {part.id for other in (step, *record.steps) for part in (other, *other.members)}
+    free_ids = (job for job in (f"{step.id}-m{number}" for number in count()) if job not in used_ids)
+    since_last = last_began - max(step.began, record.started)
+    staying = (member for member in step.members if member.state != "finished")
+    members = [replace(member, lead=member.lead + since_last) for member in staying]
+    for single in new if step.members else [step, *new]:
+        lead = last_began - max(single.began, record.started)
+        member = ProtectedStep(next(free_ids), "", single.attempt, 0, single.digests, single.adopted)
+        members.append(replace(_with_command(member, single), lead=lead))
+    least = min(member.lead for member in members)
+    return [replace(member, lead=member.lead - least) for member in members]
 
 
 def _with_command(step: ProtectedStep, source: ProtectedStep) -> ProtectedStep:

@@ -37,20 +37,35 @@ def match_step(
         record.starts[number] = StepStartDecision("waiting", saved.id, has_old_time=has_old_time)
         return
     before = "at its snapshot" if inherited else "before the requeue"
-    gang = next((step for step in record.resumable if step.members and number in step.numbers), None)
-    is_replacing = namesakes and (record.must_resume or not (gang and _may_have_probes(gang)))
-    if gang and any(start.id == gang.id for start in record.starts.values()):
-        is_replacing = False  # an earlier member has given the cause for all
     if saved and (record.must_resume or saved.step == number):
         why = f"step {number} {difference} than {before}"
-    elif is_replacing and not _has_finished_before(record, digests, variables):
+    elif namesakes and _replaces_namesake(record, number, digests, variables):
         why = f"step {number} has another command, folder, environment or size than {before}"
-        saved = next((step for step in _unclaimed(record) if gang and step.step == number), None)
+        saved = _unclaimed_member(record, number)
     else:  # the step replaces no saved one, which may yet come under another number
         why = ""
         saved = None
     record.starts[number] = StepStartDecision("waiting", saved.id if saved else "")
     record.start_anew(number, why, OutcomeCause.CHANGED)
+
+
+def _gang_with(record: SlurmJobRecord, number: str) -> ProtectedStep | None:
+    return next((step for step in record.resumable if step.members and number in step.numbers), None)
+
+
+def _unclaimed_member(record: SlurmJobRecord, number: str) -> ProtectedStep | None:
+    members = _unclaimed(record) if _gang_with(record, number) else ()
+    return next((member for member in members if member.step == number), None)
+
+
+def _replaces_namesake(record: SlurmJobRecord, number: str, digests: CommandDigests, variables: str) -> bool:
+    """Return whether a step that matches no saved one has come in place of the saved one of its number."""
+    gang = _gang_with(record, number)
+    if gang and any(start.id == gang.id for start in record.starts.values()):
+        return False  # an earlier member has given the cause for all
+    if gang and _may_have_probes(gang) and not record.must_resume:
+        return False
+    return not _has_finished_before(record, digests, variables)
 
 
 def _may_have_probes(gang: ProtectedStep) -> bool:

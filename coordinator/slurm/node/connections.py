@@ -57,6 +57,15 @@ def _roots(daemon: int, uid: int, settings: Settings) -> Iterator[int]:
             yield from (view.record.init for view in trees)
 
 
+def _shared_memory(processes: list[ProcessInfo], node: str) -> list[str]:
+    return [
+        digest(f"{node} {mapping.device} {mapping.inode}")
+        for process in processes
+        for mapping in process.mappings
+        if "w" in mapping.perms and not mapping.private and _SHARED_MEMORY.match(mapping.name)
+    ]
+
+
 def _processes(roots: list[int]) -> list[ProcessInfo]:
     """Return these processes and their descendants, without ours."""
     names = {}
@@ -78,12 +87,7 @@ def links_of(roots: list[int], node: str, ports: TcpPorts, *, is_batch: bool = F
     processes = _processes(roots)
     targets = {descriptor.target for process in processes for descriptor in process.descriptors}
     inodes = {int(target[len("socket:[") : -1]) for target in targets if target.startswith("socket:[")}
-    local = {
-        digest(f"{node} {mapping.device} {mapping.inode}"): "shared memory"
-        for process in processes
-        for mapping in process.mappings
-        if "w" in mapping.perms and not mapping.private and _SHARED_MEMORY.match(mapping.name)
-    }
+    local = dict.fromkeys(_shared_memory(processes, node), "shared memory")
     # A take with GPUs closes some of what would refuse it.
     has_gpus = any(target.startswith("/dev/nvidia") for target in targets)
     unix_sockets = diag.list_sockets(only=inodes).values() if inodes else ()

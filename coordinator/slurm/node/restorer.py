@@ -425,17 +425,19 @@ class StepRestorer:
             return take.get("paused_at")
         return self._saved.wait.ended_by or None
 
+    def _targets(self, survey: StepSurvey) -> list[TargetContainer]:
+        placeholders = (Placeholder(task["pid"], task["starttime"], task["tether"]) for task in survey.tasks)
+        return [
+            TargetContainer(placeholder, of_uid(self._record.uid), None, self._record.labels)
+            for placeholder in placeholders
+        ]
+
     def _restore(self, survey: StepSurvey, request: RestoreRequest, repository: Repository) -> RestoreReport:
         if not self._change_outcome("waiting", "restoring", request.snapshot.snapshot):
             raise _ToldToStartError
         self._has_begun = True
         ref = request.snapshot
         record = self._record
-        placeholders = (Placeholder(task["pid"], task["starttime"], task["tether"]) for task in survey.tasks)
-        targets = [
-            TargetContainer(placeholder, of_uid(record.uid), None, record.labels)
-            for placeholder in placeholders
-        ]
         # Slurm starts a job again only when each of its old nodes has ended it, or is down.
         old_job = self._jobs.cluster.find(ref.job)
         former_nodes = set(old_job.nodes if old_job else ())
@@ -448,7 +450,7 @@ class StepRestorer:
         request = replace(
             request,
             assume_dead=sorted(former_nodes),
-            into=targets,
+            into=self._targets(survey),
             ended_by=self._ended_by(commit, old_job),
             queued_at=self._saved.wait.queued_at,
             restarted_at=self._saved.wait.restarted_at or record.started,

@@ -77,6 +77,9 @@ class JobLinks:
                 return f"steps {first} and {second} share {kind or 'a TCP connection'}"
         for server, client in () if may_join else self.late_joiners(record, now):
             return f"steps {server.numbers[0]} and {client.numbers[0]} talk, and are not one job yet"
+        return self._why_script_is_linked(record, now)
+
+    def _why_script_is_linked(self, record: SlurmJobRecord, now: float) -> str:
         # With one step, its calls can only come from the script's own program.
         is_driven = self.script.programs and len(self.steps) == 1
         if is_driven and any(self._is_server(step, now) for step in record.running):

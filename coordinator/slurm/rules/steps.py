@@ -69,6 +69,13 @@ def steps_of_fleet(store: ClusterStore, cluster: Cluster, records: Iterable[Slur
     return steps
 
 
+def _gone(record: SlurmJobRecord, present: Collection[str]) -> list[ProtectedStep]:
+    """Return the steps and gangs that are missing as a whole, and the missing members of the other gangs."""
+    remaining = [step for step in record.on_nodes if not {*present, BATCH}.isdisjoint(step.numbers)]
+    gone = [step for step in record.current if step not in remaining]
+    return gone + [member for step in remaining for member in step.members if member.step not in present]
+
+
 def missing_steps(
     cluster: Cluster, records: Iterable[SlurmJobRecord], steps: ReportedSteps
 ) -> dict[int, MissingSteps]:
@@ -78,10 +85,7 @@ def missing_steps(
         if record.is_over or not record.current:
             continue
         nodes = node_lists.parse(record.nodes)
-        present = steps.of_job(record.number, nodes)
-        remaining = [step for step in record.on_nodes if not {*present, BATCH}.isdisjoint(step.numbers)]
-        gone = [step for step in record.current if step not in remaining]
-        gone += [member for step in remaining for member in step.members if member.step not in present]
+        gone = _gone(record, steps.of_job(record.number, nodes))
         if gone:
             affected[f"{record.number}.{BATCH}"] = (record, nodes, gone)
     questions = {name: (record.uid, nodes) for name, (record, nodes, _) in affected.items()}

@@ -149,6 +149,16 @@ def _takes_of(record: SlurmJobRecord, statuses: Sequence[JobSnapshotStatus]) -> 
     return list(takes.values())
 
 
+def _step_reasons(job: SqueueJob, record: SlurmJobRecord) -> list[UnprotectedReason]:
+    step_reasons = [reason for step, reason in record.reasons.items() if step != BATCH]
+    step_reasons += [
+        UnprotectedReason(CHANGING_COMMAND, step.forecast) for step in record.running if step.forecast
+    ]
+    if record.running and not job.may_requeue:  # the runner allows that after its first snapshot
+        step_reasons.append(UnprotectedReason("too-young" if record.resumes_or_fails else "no-requeue"))
+    return step_reasons
+
+
 def objection_to(
     job: SqueueJob, fleet: FleetDocument, record: SlurmJobRecord, *, is_taken: bool
 ) -> UnprotectedReason | None:
@@ -156,12 +166,7 @@ def objection_to(
     runs_own_commands = is_taken and not record.running
     if fleet.is_off and not runs_own_commands:
         return UnprotectedReason(SWITCHED_OFF)
-    step_reasons = [reason for step, reason in record.reasons.items() if step != BATCH]
-    step_reasons += [
-        UnprotectedReason(CHANGING_COMMAND, step.forecast) for step in record.running if step.forecast
-    ]
-    if record.running and not job.may_requeue:  # the runner allows that after its first snapshot
-        step_reasons.append(UnprotectedReason("too-young" if record.resumes_or_fails else "no-requeue"))
+    step_reasons = _step_reasons(job, record)
     if observed_steps(record) and not is_taken:
         return by_slurms_facts(job, fleet) or _objection_to_observed(record)
     if not is_taken:

@@ -510,6 +510,12 @@ def _why_script_waits(selected: SelectedJob) -> UnprotectedReason | None:
     return None
 
 
+def _has_too_many_steps(record: SlurmJobRecord, step: str) -> bool:
+    others = sum(len(running.numbers) for running in record.running)
+    others += len(set(observed_steps(record)) - {step})
+    return len(record.steps) >= reasons.MOST_STEPS or others >= reasons.MOST_STEPS_AT_ONCE
+
+
 def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedReason | None:
     record = selected.record
     if "+" in step:  # Slurm's notation for a component
@@ -534,11 +540,7 @@ def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> Un
     script_obstacle = _why_script_waits(selected) if step == BATCH else None
     if script_obstacle:
         return script_obstacle
-    others = sum(len(running.numbers) for running in record.running) + len(
-        set(observed_steps(record)) - {step}
-    )
-    has_too_many_steps = len(record.steps) >= reasons.MOST_STEPS or others >= reasons.MOST_STEPS_AT_ONCE
-    if has_too_many_steps or len(survey.tasks) > reasons.MOST_TASKS:
+    if _has_too_many_steps(record, step) or len(survey.tasks) > reasons.MOST_TASKS:
         return UnprotectedReason("too-many")
     lacks_tasks = survey.tasks and not survey.is_complete and reasons.UnknownFact.TASKS not in survey.unknown
     return UnprotectedReason("tasks-ended") if lacks_tasks else None

@@ -203,7 +203,7 @@ class _AddressCode(Assembler):
     def find_entry(self, table: int, offsets: KernelOffsets, kind: int, otherwise: str) -> None:
         """Point R0 to the table's value for this caller and address, or jump to `otherwise`."""
         namespace = R7
-        found = f"found_{kind}"
+        has_entry = f"found_{kind}"
         self._store_address(_ADDRESS)
         self.store32_value(FRAME, _KIND, kind)
 
@@ -223,13 +223,13 @@ class _AddressCode(Assembler):
                 self.load32(R0, R6, _CALL_PORT)
                 self.store32(FRAME, _PORT, R0)
                 self.call_on_map(_LOOK_UP, table, _INODE)
-                self.jump_unless_equal(R0, 0, found)
+                self.jump_unless_equal(R0, 0, has_entry)
             self.store32_value(FRAME, _PORT, 0)
             self.call_on_map(_LOOK_UP, table, _INODE)
-            self.jump_unless_equal(R0, 0, found)
+            self.jump_unless_equal(R0, 0, has_entry)
             self._follow(namespace, namespace, offsets.parent)
         self.jump(otherwise)
-        self.label(found)
+        self.label(has_entry)
 
     def end_unless_program_is_marked(self, table: int, offsets: KernelOffsets) -> None:
         """Go on only if the caller's program has a PROGRAM entry. Follows :meth:`find_entry`; keeps R0."""

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from cw_snapshot.cli.status_page.budget_texts import observing_lines
-from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
+from cw_snapshot.coordinator.cluster.slurm_steps import StepLinks, StepSurvey
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.records.fleet_report import FleetReport
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule
@@ -98,7 +98,7 @@ def test_its_nodes_and_its_terms_count(recorded, observe, facts, code):
 def test_a_changing_command_is_foreseen(recorded, observe, monkeypatch):
     survey = observe(RANK_0, arguments=["--seed=4711"])
     monkeypatch.setattr(reviews, "survey_steps", lambda *_: {"7.0": survey})
-    monkeypatch.setattr(reviews, "connections_of_steps", lambda _, steps: {name: set() for name in steps})
+    monkeypatch.setattr(reviews, "links_of_steps", lambda _, steps: {name: StepLinks() for name in steps})
     monkeypatch.setattr(reviews, "script_of", lambda _: "srun train --seed=$RANDOM\n")
     reviews.StepReviewer(recorded.documents, None, print).review([selected(recorded)], None)
     assert view(recorded).jobs[0].code == "changing-command"
