@@ -17,25 +17,29 @@ class NamespaceLists:
     def __init__(self, api: KubernetesApi, namespaces: Collection[str]) -> None:
         self._api = api
         self._namespaces = namespaces
-        self._owners: dict[tuple[str, str], dict[tuple[str, str], Any]] = {}
+        self._owners: dict[str, dict[tuple[str, str], Any]] = {}
+        """By the path of their list, and then by namespace and name."""
 
     def pods(self, **query: str) -> list[Any]:
-        return list(self._items("/api/v1", "pods", **query))
+        paths = {self._list_path("/api/v1", namespace, "pods") for namespace in self._namespaces}
+        return [pod for path in sorted(paths) for pod in self._items(path, **query)]
 
     def owner(self, path: str) -> Any:
         """A `ReadOwner`. It lists a kind when first asked for it, so one that is not used costs nothing."""
         api_path, _, rest = path.partition("/namespaces/")
         namespace, plural, name = rest.split("/")
-        if (api_path, plural) not in self._owners:
-            self._owners[api_path, plural] = {
+        list_path = self._list_path(api_path, namespace, plural)
+        if list_path not in self._owners:
+            self._owners[list_path] = {
                 (owner["metadata"]["namespace"], owner["metadata"]["name"]): owner
-                for owner in self._items(api_path, plural)
+                for owner in self._items(list_path)
             }
-        return self._owners[api_path, plural].get((namespace, name))
+        return self._owners[list_path].get((namespace, name))
 
-    def _items(self, api_path: str, plural: str, **query: str) -> Iterator[Any]:
-        paths = [f"{api_path}/namespaces/{namespace}/{plural}" for namespace in sorted(self._namespaces)]
-        for path in paths if len(paths) <= _MOST_SINGLE_LISTS else [f"{api_path}/{plural}"]:
-            for api_object in list_items(self._api, path, **query):
-                if api_object["metadata"]["namespace"] in self._namespaces:
-                    yield api_object
+    def _list_path(self, api_path: str, namespace: str, plural: str) -> str:
+        scope = f"/namespaces/{namespace}" if len(self._namespaces) <= _MOST_SINGLE_LISTS else ""
+        return f"{api_path}{scope}/{plural}"
+
+    def _items(self, path: str, **query: str) -> Iterator[Any]:
+        listed = list_items(self._api, path, **query)
+        return (item for item in listed if item["metadata"]["namespace"] in self._namespaces)

@@ -56,8 +56,6 @@ class PagingServer:
         return api_object
 
     def serve(self, method: str, path: str, query: dict[str, str], body: Any) -> tuple[int, Any]:
-        if path == "/apis":
-            return 200, {"groups": [{"versions": [{"groupVersion": api} for api in ("batch/v1", "apps/v1")]}]}
         api = next((api for api in _LISTS if path.startswith(f"{api}/")), None)
         words = path.removeprefix(f"{api}/").split("/")
         namespace, words = (words[1], words[2:]) if len(words) > 2 else ("", words)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from cw_snapshot.coordinator.kubernetes.runner import fleet
 from cw_snapshot.coordinator.policy.healing.pods import PodHealing
 from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
 from cw_snapshot.coordinator.protocol import kubernetes_api
@@ -135,3 +137,16 @@ def test_the_healer_has_its_pods_from_the_look(leader_of, server, monkeypatch):
     healing.listed_pod = leader.fleet.mover.first_pod
     jobs = healing.annotate(healable_jobs(leader.settings, {}))
     assert [(job.pod.node, job.pod.deleted) for job in jobs] == [("n0", False)] * 3
+
+
+def test_a_changed_verdict_is_posted_before_the_first_ones_of_other_jobs(leader_of, server, monkeypatch):
+    monkeypatch.setattr(fleet, "ClusterFile", Mock(load=lambda _: Mock(nodes=["n0", "n1"])))
+    monkeypatch.setattr(fleet, "_EVENTS_IN_A_LOOK", 1)
+    leader = leader_of(3)
+    leader.fleet._look()
+    server.lists["pods"]["team-0", "job-2-1"]["spec"]["nodeName"] = "no-agent"
+    leader.fleet._look()
+    server.lists["pods"]["team-0", "job-2-1"]["spec"]["nodeName"] = "n1"
+    leader.fleet._look()
+    events = [(event["involvedObject"]["name"], event["reason"]) for event in server.lists["events"].values()]
+    assert events == [("job-0-0", "Protected"), ("job-2-0", "Unprotected"), ("job-2-0", "Protected")]
