@@ -342,7 +342,9 @@ def _options(record: PodRunRecord, rank: int) -> list[str]:
     if run.gpus:
         options.append("--gpu")
     # Our restore may have caused the failure for which a pod has stayed, so its owner is not to count that.
-    if record.generation.anew_cause == OutcomeCause.FAILED_REPEATING_WORK:
+    # Without us, an MPIJob's worker outlives every failure of the job. If it exited, nobody might replace it.
+    is_mpi_worker = rank > 0 and run.is_mpi_job
+    if is_mpi_worker or record.generation.anew_cause == OutcomeCause.FAILED_REPEATING_WORK:
         options.append("--excused")
     return options
 

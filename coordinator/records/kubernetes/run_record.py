@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveStag
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd, StartAnew
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
+from cw_snapshot.coordinator.records.kubernetes.owners import MPI_JOB
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 
@@ -74,6 +75,11 @@ class PodRun:
     def part(self) -> str:
         """Its index, group or replicated job, if its owner has several runs."""
         return self.title[len(self.workload) + 1 :]
+
+    @property
+    def is_mpi_job(self) -> bool:
+        """Whether rank 0 is a launcher, and the others are daemons that outlive its failures."""
+        return self.title.startswith(f"{MPI_JOB.name}/")
 
     @property
     def is_download(self) -> bool:

@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, new_record, now_text
 from cw_snapshot.coordinator.records.jobs.standbys import container_log
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.shared_commands import shared_command
 from cw_snapshot.coordinator.standby.admission import admit
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
@@ -30,6 +31,10 @@ from cw_snapshot.coordinator.standby.unchanged.run_notes import change_generatio
 from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
 
 _log = logging.getLogger(__name__)
+_LAUNCHER_SECONDS = 20
+"""An MPIJob's launcher often fails at first, before its workers' names resolve or after ssh's ten tries. Once
+adopted, its next start would be a new generation, which workers that keep running never join.
+"""
 
 
 def handle_adopt(caller: StandbyClient) -> None:
@@ -78,6 +83,8 @@ def _record_tree(caller: StandbyClient) -> JobRecord:
 
 def _wait_for_trees(caller: StandbyClient) -> list[str] | None:
     """Return the node of each tree; None if the generation is adopted already, or over."""
+    record = PodRunDocuments.of(caller.settings).find(caller.container.namespace, caller.request.run)
+    is_launcher = record is not None and record.run.is_mpi_job
     began = runtime.monotonic()
     while True:
         caller.peer.confirm()
@@ -90,7 +97,8 @@ def _wait_for_trees(caller: StandbyClient) -> list[str] | None:
 
         trees = running_trees(caller)
         # A pod that is being replaced may still run beside its successor.
-        if [tree for tree, _ in trees] == list(range(caller.request.trees)):
+        is_whole = [tree for tree, _ in trees] == list(range(caller.request.trees))
+        if is_whole and (not is_launcher or runtime.monotonic() - began >= _LAUNCHER_SECONDS):
             return [node for _, node in trees]
         runtime.sleep(deadlines.adoption_poll_seconds(runtime.monotonic() - began))
 
