@@ -19,7 +19,7 @@ class ManifestShape:
     script: str = "exec $TRAIN"
     """It runs in /data, and may use the variables that `trial.py` sets."""
     owner: dict[str, Any] = field(default_factory=dict)
-    """For the spec of the Job, of the JobSet's Job, or of the PyTorchJob."""
+    """For the spec of the JobSet's Job, or else of the top owner."""
     pod: dict[str, Any] = field(default_factory=dict)
     container: dict[str, Any] = field(default_factory=dict)
     volumes: dict[str, Any] = field(default_factory=dict)
@@ -28,6 +28,7 @@ class ManifestShape:
     """The Python program of an init container."""
     sidecar: str = ""
     """`native` for an init container that keeps running and has no volumes; `plain` for a container."""
+    evicted_rank: int = 0
     reason: str = ""
     """Why it is not protected, also with `ignoreDisruptions`."""
     reason_at_defaults: str = ""
@@ -43,6 +44,11 @@ _INSTALLS_AND_DOWNLOADS = f"{_WRITE} /usr/lib/package; {_WRITE} /tmp/model\n"
 _INSTALLS_AND_DOWNLOADS += "exec $TRAIN --data /tmp/model --reads /usr/lib/package"
 _THROUGH_ETCD = "exec $TORCHRUN --nnodes=1 --nproc-per-node=1 --rdzv-backend=etcd --rdzv-id=$NAMESPACE "
 _THROUGH_ETCD += "--rdzv-endpoint=$ETCD lockstep.py --port $PORT"
+# The launcher fails at first, as it does until its workers' names resolve. Like sshd, a worker has a handler,
+# outlives its rank, and never exits by itself.
+_FAILS_AT_FIRST = "[ $K_MPI_JOB_ROLE = worker -o -e tried ] || { echo >tried; sleep 10; exit 1; }\n"
+_LAUNCHER_AND_DAEMONS = """[ $K_MPI_JOB_ROLE = worker ] || exec $TRAIN
+trap "exit 255" TERM; while :; do $TRAIN & wait; done"""
 
 SHAPES = [
     ManifestShape(
@@ -126,15 +132,16 @@ SHAPES = [
         "never-restarted",
         "PyTorchJob with `restartPolicy: Never`",
         "pytorchjob",
+        pods=2,
         pod={"restartPolicy": "Never"},
-        reason="no-retries",
+        reason_at_defaults="no-retries",
     ),
     ManifestShape(
         "jobset-no-retries",
         "JobSet without retries, and with its default `OnFailure`",
         "jobset",
         owner=_NO_RETRIES,
-        reason="no-retries",
+        reason_at_defaults="no-retries",
     ),
     ManifestShape(
         "probe",
@@ -151,5 +158,48 @@ SHAPES = [
         volumes=_CACHE,
         sidecar="plain",
         reason="shared-empty-dir",
+    ),
+    ManifestShape(
+        "mpijob",
+        "MPIJob, whose worker is evicted",
+        "mpijob",
+        pods=2,
+        script=_FAILS_AT_FIRST + _LAUNCHER_AND_DAEMONS,
+        pod={"restartPolicy": None},
+        evicted_rank=1,
+    ),
+    ManifestShape(
+        "mpijob-no-retries",
+        "MPIJob without retries, whose launcher is evicted",
+        "mpijob",
+        pods=2,
+        script=_LAUNCHER_AND_DAEMONS,
+        owner={"runPolicy": _NO_RETRIES, "launcherCreationPolicy": "WaitForWorkersReady"},
+        reason_at_defaults="no-retries",
+    ),
+    ManifestShape("volcano", "Volcano Job with `OnFailure`", "volcanojob", pods=2),
+    ManifestShape(
+        "volcano-restarts",
+        "Volcano Job that restarts all its pods at an eviction",
+        "volcanojob",
+        pods=2,
+        owner={"policies": [{"event": "PodEvicted", "action": "RestartJob"}]},
+        evicted_rank=1,
+    ),
+    ManifestShape(
+        "statefulset",
+        "StatefulSet with our label on its template",
+        "statefulset",
+        pods=2,
+        script="$TRAIN && exec python3 -c 'import signal; signal.pause()'",
+    ),
+    ManifestShape("tfjob", "TFJob", "tfjob", owner={"enableDynamicWorker": False}, reason="no-retries"),
+    ManifestShape("tfjob-dynamic", "TFJob of workers with `enableDynamicWorker`", "tfjob", pods=2),
+    ManifestShape(
+        "jaxjob-no-retries",
+        "JAXJob with `backoffLimit: 0`",
+        "jaxjob",
+        owner={"runPolicy": _NO_RETRIES},
+        reason_at_defaults="no-retries",
     ),
 ]

@@ -13,14 +13,15 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.records.kubernetes.owners import owner_kind_of, roles_of
 from tests.support.build import JOBS
 from tests.support.engine import whole_lines
 from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import NODES, Kubernetes, until
 from tests.support.kubernetes.controllers import manifests
 from tests.support.kubernetes.controllers.objects import conditions, env_entries
-from tests.support.kubernetes.deployment import host_folders
-from tests.support.kubernetes.disruptions import SUCCESS, evict
+from tests.support.kubernetes.deployment import host_folders, name_of
+from tests.support.kubernetes.disruptions import evict
 from tests.support.kubernetes.pods import APART, node_of
 from tests.support.kubernetes.protected import LabelledTenant
 from tests.support.kubernetes.shapes.catalog import ManifestShape
@@ -34,8 +35,21 @@ while not os.path.exists("/data/model"):
     time.sleep(1)
 """
 # As in the manifests, ranks find each other by the names that their owners give them.
-_FIRST_POD = {"job": "llama-0.llama", "jobset": "llama-workers-0-0.llama", "trainjob": "llama-node-0-0.llama"}
-_START = 'cd /data; export RANK=${RANK:-$JOB_COMPLETION_INDEX}; TRAIN="python3 lockstep.py --port $PORT"\n'
+_FIRST_POD = {
+    "job": "llama-0.llama",
+    "jobset": "llama-workers-0-0.llama",
+    "trainjob": "llama-node-0-0.llama",
+    "mpijob": "llama-launcher.llama",
+    "volcanojob": "llama-master-0.llama",
+    "statefulset": "llama-0.llama",
+    "tfjob": "llama-worker-0",
+    "jaxjob": "llama-worker-0",
+}
+_START = """cd /data; TRAIN="python3 lockstep.py --port $PORT"
+case ${MASTER_ADDR:-} in $HOSTNAME | $HOSTNAME.*) OF_TWO=0 ;; *) OF_TWO=1 ;; esac
+export RANK=${RANK:-${JOB_COMPLETION_INDEX:-$((OF_TWO * (WORLD_SIZE > 1)))}}
+"""
+_SUCCESS = {"Complete", "Completed", "Succeeded"}
 
 
 @dataclass(frozen=True)
@@ -82,7 +96,7 @@ def rendezvous_etcd(cluster: Kubernetes) -> Iterator[dict[str, str]]:
 
 
 class ShapedJob:
-    """A shape in a namespace of its own. It starts on the first nodes, and rank 0 must then move."""
+    """A shape in a namespace of its own. It starts on the first nodes, and one rank must then move."""
 
     def __init__(
         self, team: LabelledTenant, shape: ManifestShape, variables: Mapping[str, str], *, is_twin: bool
@@ -97,9 +111,11 @@ class ShapedJob:
         if is_twin:
             template["metadata"]["labels"]["cw-snapshot/protect"] = "false"
         objects = getattr(manifests, shape.kind)("llama", team.name, template, shape.pods)
-        self._adapt(objects[-1]["spec"])
+        self._adapt(objects[-1])
+        self._path = owner_kind_of(objects[-1]).path(team.name, "llama")
         service = {"clusterIP": "None", "selector": {"team": "nlp"}, "publishNotReadyAddresses": True}
-        services = [manifests.manifest("Service", "llama", team.name, service)] if shape.kind == "job" else []
+        needs_service = shape.kind in ("job", "statefulset")
+        services = [manifests.manifest("Service", "llama", team.name, service)] if needs_service else []
         team.cluster.apply(*services, *objects)
 
     def _template(self, variables: Mapping[str, str]) -> Any:
@@ -137,13 +153,17 @@ class ShapedJob:
         spec |= {"terminationGracePeriodSeconds": 5} | shape.pod
         return template
 
-    def _adapt(self, spec: Any) -> None:
-        """Set what the builders ignore or choose themselves."""
+    def _adapt(self, owner: Any) -> None:
+        """Set what the builders ignore or choose themselves. A restartPolicy of None is the default."""
         shape = self.shape
+        spec = owner["spec"]
+        roles = owner_kind_of(owner).roles
         restart = {key: value for key, value in shape.pod.items() if key == "restartPolicy"}
-        if shape.kind == "pytorchjob":
-            for replica in spec["pytorchReplicaSpecs"].values():
-                replica |= restart
+        if roles:
+            for role in roles_of(owner, roles).values():
+                role |= restart
+                if role.get("restartPolicy", "") is None:
+                    del role["restartPolicy"]
         elif shape.kind == "job":
             spec["template"]["spec"] |= restart
         elif shape.kind == "jobset":
@@ -154,8 +174,8 @@ class ShapedJob:
         path = self.team.data / "steps"
         return [line.split() for line in whole_lines(path.read_text())] if path.exists() else []
 
-    def evict_first_rank(self) -> None:
-        pod = min(self.team.pods("Running"), key=lambda pod: pod["metadata"]["name"])
+    def evict_rank(self) -> None:
+        pod = sorted(self.team.pods("Running"), key=name_of)[self.shape.evicted_rank]
         others = [node for node in NODES if node != node_of(pod)]
         self.team.cluster.kubectl("label", "node", "--overwrite", *others, f"{self.team.name}=on")
         self.team.cluster.kubectl("label", "node", node_of(pod), f"{self.team.name}-")
@@ -164,7 +184,11 @@ class ShapedJob:
         evict(self.team, pod)
 
     def _conditions(self) -> set[str]:
-        return set(conditions(json.loads(self.team.kubectl("get", self.shape.kind, "llama", "-o", "json"))))
+        """A Volcano Job has a phase instead. A StatefulSet never ends, so its training's result counts."""
+        if self.shape.kind == "statefulset":
+            return {"Succeeded"} if (self.team.data / "model").exists() else set()
+        owner = json.loads(self.team.cluster.kubectl("get", "--raw", self._path))
+        return {*conditions(owner), owner.get("status", {}).get("state", {}).get("phase")}
 
     def has_left(self) -> bool:
         return self._evicted not in [pod["metadata"]["uid"] for pod in self.team.all_pods()]
@@ -175,13 +199,13 @@ class ShapedJob:
             if not self.has_left():
                 return False
             (self.team.data / "end").touch()
-        return bool(self._conditions() & {SUCCESS[self.shape.kind], "Failed"})
+        return bool(self._conditions() & {*_SUCCESS, "Failed"})
 
     def end(self) -> OwnerEnd:
         lines = self.lines()
         steps = [(rank, step) for rank, _, step in lines]
         return OwnerEnd(
-            SUCCESS[self.shape.kind] in self._conditions() and (self.team.data / "model").exists(),
+            bool(_SUCCESS & self._conditions()) and (self.team.data / "model").exists(),
             starts=len({run for rank, run, _ in lines if rank == "0"}),
             repeated_steps=len(set(steps[: self._lines_at_eviction]) & set(steps[self._lines_at_eviction :])),
         )
@@ -207,7 +231,7 @@ def evict_all(
     said = reasons()
     # One save at a time: the three nodes share this machine's few cores, and a pod waits 5 s for an answer.
     for job in jobs:
-        job.evict_first_rank()
+        job.evict_rank()
         if job in ours:
             until("its pod is gone", job.has_left)
 
