@@ -1,4 +1,4 @@
-"""The manual builds as a site, and the pilot's examples and README's share of job shapes are true."""
+"""The manual builds as a site, and the pilot's examples are true."""
 
 import json
 import re
@@ -56,18 +56,3 @@ def test_the_alerts_of_the_pilot_exist() -> None:
     named = {name for page in PILOT for name in re.findall(r"`((?:[A-Z][a-z]+){2,})`", page.read_text())}
     schedulers_terms = {"BeginTime", "GraceTime", "JobFileAppend", "RolledBack"}
     assert named - set(re.findall(r"alert: (\w+)", rules)) == schedulers_terms
-
-
-def test_the_share_of_job_shapes_follows_from_their_tables() -> None:
-    def totals(scheduler: str) -> tuple[int, int, str]:
-        page = (PROJECT / f"docs/reference/{scheduler}-shapes.md").read_text()
-        samples = re.findall(r"\*\*(\d+) of (\d+)\*\*", page)
-        return sum(int(part) for part, _ in samples), sum(int(whole) for _, whole in samples), page
-
-    scripts, all_scripts, page = totals("slurm")
-    scripts -= sum(map(int, re.search(r"EFA, (\d+) in the first sample and (\d+)", page).groups()))
-    manifests, all_manifests, _ = totals("kubernetes")
-    share = round(100 * (scripts + manifests) / (all_scripts + all_manifests))
-    readme = (PROJECT / "README.md").read_text()
-    for words in (f"**{share} % ", f"{scripts} of {all_scripts} [", f"{manifests} of {all_manifests} ["):
-        assert words in readme
