@@ -71,7 +71,9 @@ def watch_waiting_pods(settings: Settings) -> None:
 def mounted_files(pid: int, folder: Path, settings: Settings) -> MountedFiles:
     """Return where the container of this standby sees our files, given where it has mounted our folder."""
     return MountedFiles(
-        folder, lambda: libraries_for(pid, folder, settings), lambda: clock_library_for(pid, folder, settings)
+        folder,
+        lambda: libraries_for(pid, folder, settings),
+        lambda: single_library_for(wall_clock.LIBRARY, pid, folder, settings),
     )
 
 
@@ -86,8 +88,8 @@ def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
     return folder / BUILDS / builds.claim_current(pid) if builds else folder
 
 
-def clock_library_for(pid: int, folder: Path, settings: Settings) -> Path:
-    """As :func:`libraries_for`, for the library of `--hide-gap`.
+def single_library_for(name: str, pid: int, folder: Path, settings: Settings) -> Path:
+    """As :func:`libraries_for`, for the library of `--hide-gap` or that for sshd's sessions.
 
     It is a build of its own, since a job may need it without the GPU libraries, or those without it.
 
@@ -96,10 +98,10 @@ def clock_library_for(pid: int, folder: Path, settings: Settings) -> Path:
     builds = LibraryBuilds.mounted_at(builds_registry(settings.state_dir), folder, ContainerRoot(pid))
     if builds is None:
         raise UsageError(what=f"--hide-gap needs the agent's whole folder at {folder}, not single files")
-    files = {wall_clock.LIBRARY: wall_clock.installed_library().read_bytes()}
+    files = {name: (native_dir() / name).read_bytes()}
     build = build_name(files)
     builds.claim(build, pid, "the agent", files)
-    return folder / BUILDS / build / wall_clock.LIBRARY
+    return folder / BUILDS / build / name
 
 
 def install_standby(folder: Path) -> None:

@@ -12,6 +12,9 @@
 
 #include "../criu_cow/init/io_uring_filter.h"
 #include "pod.h"
+#include "probe.h"
+#include "session.h"
+#include "terminal.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -88,7 +91,7 @@ static int asks_to_end(int number)
 static int is_notice(int number)
 {
 	if (options.pod) /* an image may have another STOPSIGNAL than TERM */
-		return from_runtime && (asks_to_end(number) || number == PEERS_NOTICE);
+		return from_runtime && !cw_has_failed_probes() && (asks_to_end(number) || number == PEERS_NOTICE);
 	return number && (number == options.notice || number == PEERS_NOTICE);
 }
 
@@ -97,7 +100,7 @@ static int exit_code(void)
 	return WIFSIGNALED(job.status) ? 128 + WTERMSIG(job.status) : WEXITSTATUS(job.status);
 }
 
-/* Reap, and return the signal that came; 0 if it was only SIGCHLD. */
+/* Reap, and return the signal that came; 0 if it was only SIGCHLD or a probe's report. */
 static int next_signal(void)
 {
 	struct signalfd_siginfo info;
@@ -121,7 +124,7 @@ static int next_signal(void)
 			job.status = status;
 		}
 	}
-	return info.ssi_signo == SIGCHLD ? 0 : (int)info.ssi_signo;
+	return info.ssi_signo == SIGCHLD || cw_note_probe(&info) ? 0 : (int)info.ssi_signo;
 }
 
 /* Only a cw-init writes to a tether. */
@@ -180,7 +183,9 @@ static _Noreturn void execute_command(void)
 {
 	cw_pod_set_variables();
 	cw_pod_add_nccl_plugins(&options);
+	cw_take_terminal();
 	sigprocmask(SIG_SETMASK, &inherited_mask, NULL);
+	options.command = cw_with_session_option(options.command);
 	execvp(options.command[0], options.command);
 	cw_log("%s could not be executed: %s", options.command[0], strerror(errno));
 	_exit(127);
@@ -389,7 +394,10 @@ static void supervise(void)
 		if (ready[1].revents)
 			read_tether();
 		int number = next_signal();
-		leaving |= asks_to_end(number) && (from_runtime || !options.pod);
+		if (asks_to_end(number) && from_runtime && cw_has_failed_probes())
+			cw_pod_note_delivery();
+		else
+			leaving |= asks_to_end(number) && (from_runtime || !options.pod);
 		if (ready[2].revents)
 			read_answer();
 		if (is_notice(number)) {
@@ -524,6 +532,7 @@ static int serve_pod(void)
 {
 	int failure = 0; /* of a tree that has died with a peer: it stands unless a restore follows */
 
+	cw_excuse_probes();
 	cw_pod_begin_wait();
 	while (!cw_pod_find_command(&options))
 		await(-1, RETRY_MS);
@@ -538,7 +547,9 @@ static int serve_pod(void)
 		}
 		if (cut_short || (early_notice && cw_now() < early_notice_came + RESTART_SECONDS))
 			kill(getpid(), cut_short ?: early_notice);
+		cw_end_excuse();
 		supervise();
+		cw_excuse_probes();
 		int has_run = how != POD_RESUME || restored;
 		int restore_was_cut_off = !has_run && job.status == NO_STATUS;
 		job.status = job.status == NO_STATUS ? SIGKILL : job.status;
@@ -563,6 +574,8 @@ static int serve_pod(void)
 				cw_pod_note_end(&options);
 			return exit_code();
 		}
+		if (cw_has_failed_probes()) /* the kubelet ends this container, so the next one gets the restore */
+			return 128 + SIGTERM;
 		if (has_run || known) {
 			failure = saved ? 0 : exit_code();
 			cw_pod_note_run(&options);
@@ -586,9 +599,13 @@ int main(int argc, char **argv)
 	sigset_t set;
 	int code;
 
+	if (argc > 1 && !strcmp(argv[1], "--probe"))
+		return cw_probe(argc - 2, argv + 2);
 	cw_read_options(&options, argc, argv);
 	if (options.has_only_plugins)
 		execute_with_plugins();
+	if (options.pod)
+		cw_release_terminal();
 	signal(SIGCHLD, SIG_DFL);
 	sigemptyset(&set);
 	for (size_t i = 0; i < sizeof(watched) / sizeof(*watched); i++)

@@ -63,13 +63,18 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
         mountinfo = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
     mounts = {mount.id for mount in parse_mounts(mountinfo)}
     members = [member.pid for member in tree.living]
+    if _released_terminal(init):
+        with suppress(*_GONE):
+            terminal = (procfs.PROC / f"{init}/fd/1").stat()
+            stdio.streams[_terminal_name(terminal.st_rdev, terminal.st_dev)] = 1
     for pid in dict.fromkeys([init, *members]):
         is_task_wrapper = pid == init and _is_slurm_task(init)
         for descriptor, name, file_stat in _external_descriptors(pid, mounts, outputs=is_task_wrapper):
             # stdin can be replaced only if it is a pipe: a new container's input file would start over.
             is_piped_input = descriptor.fd == 0 and stat.S_ISFIFO(file_stat.st_mode)
             is_replaceable = descriptor.fd in (1, 2) or is_piped_input
-            is_other_file = name.startswith("file[") and name not in stdio.streams
+            is_known = {name, _terminal_name(file_stat.st_rdev, file_stat.st_dev)} & stdio.streams.keys()
+            is_other_file = name.startswith("file[") and not is_known
             if stat.S_ISCHR(file_stat.st_mode) and file_stat.st_rdev == _NULL_DEVICE:
                 stdio.streams[name] = NULL
             elif is_replaceable and pid in (init, tree.root.pid):
@@ -132,6 +137,21 @@ def _terminal_name(number: int, device: int) -> str:
     return f"tty[{number:x}:{device:x}]"
 
 
+def pod_terminal(container: Container) -> str:
+    """Return the terminal of a wrapped pod with `tty: true`, or ""."""
+    return _released_terminal(container.init) if container.pod else ""
+
+
+def _released_terminal(init: int) -> str:
+    """Return the terminal that a cw-standby has left to its job (native/standby/terminal.h), or ""."""
+    with suppress(*_GONE):
+        process = procfs.read_stat(init)
+        stdout = os.readlink(procfs.PROC / f"{init}/fd/1")
+        if process.comm == "cw-standby" and not process.terminal and stdout.startswith("/dev/pts/"):
+            return stdout
+    return ""
+
+
 def _remove_terminals(folder: Path, streams: Mapping[str, int]) -> dict[int, str]:
     """Remove the terminals among the streams from criu's images, and return all terminals' names by id."""
     path = folder / "tty-info.img"
@@ -144,9 +164,11 @@ def _remove_terminals(folder: Path, streams: Mapping[str, int]) -> dict[int, str
 
 
 def output_terminals(container: Container | None) -> set[str]:
-    """Return the terminal through which `srun --unbuffered` passes a task's output. It is no process's
-    controlling terminal.
+    """Return the terminal for which a restore gives a job the next container's: a wrapped pod's, or that
+    through which `srun --unbuffered` passes a task's output, which is no process's controlling terminal.
     """
+    if container and container.pod:
+        return {pod_terminal(container)} - {""}
     if container is None or not (container.runtime == SLURM or container.task):
         return set()
     targets = {descriptor.fd: descriptor.target for descriptor in procfs.descriptors(container.init)}
@@ -205,18 +227,25 @@ def _possible_streams(entries: list[Any], terminal_names: Mapping[int, str]) -> 
     return external | fifos | terminals | _one_ended_pipes(entries)
 
 
-def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
+def reconnect(folder: Path, streams: Mapping[str, int], *, has_terminal: bool = False) -> dict[str, int]:
     """Edit criu's images so that the job inherits the new container's stdin, stdout and stderr. Return a map
     for criu's option `inherit_fd`: from each name that the images now use to its stream (0, 1 or 2).
 
     The streams are recorded as external files, even if they were pipes, because criu reopens an inherited
     pipe as root and with the image's flags (criu/pipes.c, open_pipe). That fails for a socket, and could give
     the job write access to a file that the container may only read.
+
+    :param has_terminal: whether the new container has a :func:`pod_terminal`. The old one then stays a
+        terminal in the images. criu restores its settings, its session and its foreground group.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    terminal_names = _remove_terminals(folder, streams)
-
     inherit_fds = {}
+    terminal_names = {}
+    if has_terminal:
+        inherit_fds = {name: stream for name, stream in streams.items() if name.startswith("tty[")}
+    else:
+        terminal_names = _remove_terminals(folder, streams)
+
     replacements = {}
     for file_id, (name, old) in _possible_streams(entries, terminal_names).items():
         stream = streams.get(name)

@@ -9,7 +9,7 @@ records of who uses which build are in the state directory. If the mount is writ
 symbolic links, so we follow none when we write or delete there.
 
 A snapshot may be anybody's work. So a build gets its name only if its content has that digest, only our
-libraries' six file names count, and root chooses owner and mode. The size and number of builds are limited. A
+libraries' file names count, and root chooses owner and mode. The size and number of builds are limited. A
 restore writes only to a folder that an agent has registered in the state directory, and that the container
 has mounted.
 
@@ -50,7 +50,8 @@ LIBRARIES = (
     "libnccl-profiler-cwsnap.so",
     "libcwverbs.so",
 )
-STORED_LIBRARIES = (*LIBRARIES, wall_clock.LIBRARY)
+SESSION_LIBRARY = "libcwsession.so"
+STORED_LIBRARIES = (*LIBRARIES, wall_clock.LIBRARY, SESSION_LIBRARY)
 """The files that a build may have. The build that the agent installs has only `LIBRARIES`."""
 _OTHER_NAMES = {"librccl-net-cwsnap.so": "libnccl-net-cwsnap.so"}
 """Further links to a build's files. They are no part of a build: an earlier release refuses a snapshot whose

@@ -36,6 +36,7 @@ _OWN_BINARIES = (
     "libcwclock.so",
     "libcwnccl.so",
     "libcwnccl-named.so",
+    "libcwsession.so",
     "libcwverbs.so",
     "libnccl-net-cwsnap.so",
     "libnccl-profiler-cwsnap.so",

@@ -303,7 +303,8 @@ class ContainerTarget(RestoreTarget):
             (inventory,) = images.load(folder / "inventory.img", "inventory", "inventory_entry")
             inventory.root_ids.pid_ns_id = 1 + max(number for _, number in inventory.root_ids.ListFields())
             images.store(folder / "inventory.img", [inventory])
-        return container_stdio.reconnect(folder, self._recorded["stdio"])
+        has_terminal = bool(container_stdio.pod_terminal(self.container))
+        return container_stdio.reconnect(folder, self._recorded["stdio"], has_terminal=has_terminal)
 
     @contextmanager
     def _descriptors(self) -> Iterator[dict[str, list[int]]]:

@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.kubernetes.admission.nccl_plugins import LAUNCHER
+from cw_snapshot.coordinator.kubernetes.driver import sessions
 from cw_snapshot.coordinator.kubernetes.driver.attempts import PodAttempt
 from cw_snapshot.coordinator.kubernetes.driver.decisions import PodStart, rest_seconds
 from cw_snapshot.coordinator.kubernetes.driver.entry_point import entry_point_of
@@ -52,14 +53,14 @@ from cw_snapshot.coordinator.records.jobs.standbys import builds_registry, proce
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, stop_signal_of
-from cw_snapshot.coordinator.standby.service import install_standby, mounted_files
+from cw_snapshot.coordinator.standby.service import install_standby, mounted_files, single_library_for
 from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal, question_seconds
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
 from cw_snapshot.snapshot.files.container.restore_marks import was_changed
 from cw_snapshot.snapshot.files.container.volumes.marks import declare_volumes
-from cw_snapshot.snapshot.files.library_builds import BUILDS, CURRENT, LibraryBuilds
+from cw_snapshot.snapshot.files.library_builds import BUILDS, CURRENT, SESSION_LIBRARY, LibraryBuilds
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.gpu.nccl.plugins import PLUGINS
 from cw_snapshot.snapshot.kernel import procfs
@@ -239,7 +240,8 @@ class PodDriver:
         record = order.record
         if order.answer is not PodStart.WAIT and not pod.run:
             _log.info("pod %s/%s: %s %s", pod.namespace, pod.name, order.answer, record.job if record else "")
-        if pod.run and order.answer.runs_command and _was_changed(pid):
+        is_replaceable = not (record and _is_mpi_worker(record, order.rank))
+        if pod.run and order.answer.runs_command and is_replaceable and _was_changed(pid):
             self.control.report_changed_container(pod)
             return PodStart.OVER, _options(record, order.rank) if record else []
         has_no_wrapper = pod.must_be_first_process and order.answer in (PodStart.RUN, PodStart.RESUME)
@@ -253,7 +255,7 @@ class PodDriver:
         items = _options(record, order.rank)
         if order.answer is PodStart.RUN:
             environment = environment_of(pid)
-            variables = self._variables(record, order.rank, pid, environment, has_jax=question.has_jax)
+            variables = self._variables(record, order.rank, pid, environment, question)
             items += [f"{name}={value}" for name, value in variables.items() - environment.items()]
         return f"{order.answer} {rest_seconds(record.run.size)}", items
 
@@ -266,10 +268,15 @@ class PodDriver:
             _log.warning("pod %s/%s: takes won't store its volumes: %s", pod.namespace, pod.name, error)
 
     def _variables(
-        self, record: PodRunRecord, rank: int, pid: int, environment: Mapping[str, str], *, has_jax: bool
+        self,
+        record: PodRunRecord,
+        rank: int,
+        pid: int,
+        environment: Mapping[str, str],
+        question: DriverQuestion,
     ) -> dict[str, str]:
         """Return the job's environment with what takes need. It is the same whichever agents are away."""
-        has_jax_peers = has_jax and record.run.size > 1
+        has_jax_peers = question.has_jax and record.run.size > 1
         options = LaunchOptions(
             record.job,
             rank,
@@ -284,7 +291,15 @@ class PodDriver:
         if options.gpu:
             options = replace(options, labels=with_nccl_plugins(options.labels, record.nccl_plugins))
         mounted = mounted_files(pid, Path(WRAPPED_POD_MOUNT), self.settings)
-        return apply_plan(plan_launch(options, environment), options.labels, mounted)
+
+        def planned(given: Mapping[str, str]) -> dict[str, str]:
+            return apply_plan(plan_launch(options, given), options.labels, mounted)
+
+        for_sessions = planned(sessions.own_settings(environment)) if record.run.size > 1 else {}
+        if not (for_sessions and sessions.may_run_sshd(question.pod.command, ContainerRoot(pid))):
+            return planned(environment)
+        library = single_library_for(SESSION_LIBRARY, pid, mounted.folder, self.settings)
+        return sessions.with_sessions(planned(environment), for_sessions, library)
 
 
 def _was_changed(pid: int) -> bool:
@@ -323,6 +338,13 @@ def _plugin_variables(record: PodRunRecord | None, pod: AskingPod) -> list[str]:
     return [f"{PLUGINS}={','.join(record.nccl_plugins)}"] if record.nccl_plugins else []
 
 
+def _is_mpi_worker(record: PodRunRecord, rank: int) -> bool:
+    """Without us, an MPIJob's worker outlives every failure of the job, with the files that its ranks have
+    left. If it exited, nobody might replace it.
+    """
+    return rank > 0 and record.run.is_mpi_job
+
+
 def _options(record: PodRunRecord, rank: int) -> list[str]:
     """Return what cw-standby passes on to the agent. The driver ends the wait, and not the agent."""
     run = record.run
@@ -342,9 +364,7 @@ def _options(record: PodRunRecord, rank: int) -> list[str]:
     if run.gpus:
         options.append("--gpu")
     # Our restore may have caused the failure for which a pod has stayed, so its owner is not to count that.
-    # Without us, an MPIJob's worker outlives every failure of the job. If it exited, nobody might replace it.
-    is_mpi_worker = rank > 0 and run.is_mpi_job
-    if is_mpi_worker or record.generation.anew_cause == OutcomeCause.FAILED_REPEATING_WORK:
+    if _is_mpi_worker(record, rank) or record.generation.anew_cause == OutcomeCause.FAILED_REPEATING_WORK:
         options.append("--excused")
     return options
 

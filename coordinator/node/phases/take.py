@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.jobs import pod_refusals, slurm_refusals
+from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeExcuse
 from cw_snapshot.coordinator.node.mirror.ranks import detach_ranks, kept_detached
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.file_scope import footprint_scope, sees_only_local
@@ -42,7 +43,7 @@ from cw_snapshot.coordinator.node.phases.upload import store_space_findings, wri
 from cw_snapshot.coordinator.node.same_step.files import drop_rescues
 from cw_snapshot.coordinator.node.same_step.hooks import before_take
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.barrier import PAUSING, Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
@@ -116,6 +117,7 @@ class TakeParticipant(Participant):
         self.pause_limit = context.settings.pause_limit.total_seconds()
         self.report = TreeTakeReport(request.job)
         self._connections = TreeConnections()
+        self._probes = ProbeExcuse()
 
         # Set in OPEN.
         self._root_start = 0
@@ -142,6 +144,10 @@ class TakeParticipant(Participant):
 
     def run_phase(self, phase: Phase) -> JsonObject:
         handlers = take_messages.PLAN.run_by(self.plan) if self._request.plan_only else self._handlers()
+        if phase in PAUSING:
+            self._probes.begin(self._record)
+        elif not self._request.stop:
+            self._probes.end()
         with self._excusing_criu():
             result = handlers[phase]() or {}
         # By the end of the phase before PAGES the tree runs again, so the digest adds nothing to its pause.
@@ -516,6 +522,7 @@ class TakeParticipant(Participant):
         else:
             _log.info("the tree runs on despite --stop: it is to get a signal, or has no usable snapshot")
             tree_take.abort()
+        self._probes.end()
         self._close_storage()
 
     def _kill_saved_tree(self, tree_take: TreeTake) -> None:
@@ -539,6 +546,7 @@ class TakeParticipant(Participant):
                 with self._excusing_criu():
                     self._tree_operation.abort()
         finally:
+            self._probes.end()
             self._close_storage()
 
     def _close_storage(self) -> None:

@@ -24,6 +24,7 @@ from typing import Any, Protocol, cast
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeExcuse
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.communicators import TreeCommunicators
 from cw_snapshot.coordinator.node.phases.migration.commit import (
@@ -34,7 +35,7 @@ from cw_snapshot.coordinator.node.phases.migration.commit import (
 from cw_snapshot.coordinator.node.phases.migration.gpu_resume import GpuRecord, living_tree
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.barrier import PAUSING, Phase
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
 from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.messages.migration import (
@@ -52,7 +53,7 @@ from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
-from cw_snapshot.coordinator.records.jobs.local import JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
@@ -97,6 +98,8 @@ class MigrationParticipant(Participant):
 
     _guarded_tree: MigratingTree | None = None
     """The tree to abort or end. A subclass sets it when it first touches the tree, so a dry run has none."""
+    _record: JobRecord | None = None
+    """Of the tree that runs here. A destination has none."""
     _routes: TreeRoutes | None = None
     _source: PreCopyInput
     """The source's description of the migrating tree: its record, size and sockets, and the port from which
@@ -114,6 +117,8 @@ class MigrationParticipant(Participant):
         self._store = context.store
         self._container: ContainerMigrationInfo = {}
         self._locks = ExitStack()
+        self._probes = ProbeExcuse()
+        """It ends with this worker."""
         self._decisions = DecisionLog(context.settings.state_dir)
 
         self._findings: list[Finding] = []
@@ -209,6 +214,8 @@ class MigrationParticipant(Participant):
         return common
 
     def run_phase(self, phase: Phase) -> JsonObject:
+        if phase in PAUSING:
+            self._probes.begin(self._record)
         phase_result: dict[str, object] = {}
         for handlers in (self._common_handlers(), self._handlers()):
             if phase in handlers:

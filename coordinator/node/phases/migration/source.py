@@ -39,7 +39,7 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
 from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
-from cw_snapshot.coordinator.records.jobs.local import JobStore, read_records
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, read_records
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import LOSS
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
@@ -65,7 +65,7 @@ class SourceParticipant(MigrationParticipant):
         is_single_container = any(view.runs and view.record.standby for view in views)
         if is_single_container and ordinary_uid() is None:
             self._use_own_store()
-        self._record = self._store.running(request.job)
+        self._record: JobRecord = self._store.running(request.job)
         if self._record.standby:
             # The coordinator has chosen no standby for this tree. It must get exactly this error: after any
             # other refusal, its `--or-restart` would stop the job.

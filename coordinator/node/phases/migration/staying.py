@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 from cw_snapshot.coordinator.protocol.messages.migration import STAYING_PLAN, StayingPlanResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.paused_peer import PausedPeer
 from cw_snapshot.snapshot.network.routes import TreeRoutes
@@ -31,7 +32,7 @@ class StayingParticipant(MigrationParticipant):
 
     def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
         super().__init__(request, context)
-        self._record = context.store.running(request.job)
+        self._record: JobRecord = context.store.running(request.job)
         tree = trees.find(self._record.root_pid)
         limits = deadlines.take_limits(
             DeadlineInputs(len(tree.members), 0), context.settings.pause_limit, stop=False

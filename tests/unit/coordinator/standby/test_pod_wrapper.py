@@ -56,9 +56,9 @@ class WrappedPod:
                 if messages and not messages[-1].startswith("hold"):
                     connection.close()
 
-    def start(self, status):
+    def start(self, status, prefix=()):
         # Only a signal from outside its pid namespace is the runtime's.
-        words = ["unshare", "--pid", "--mount-proc", "--kill-child", "pod/cw-standby", "--pod=30s"]
+        words = ["unshare", "--pid", "--mount-proc", "--kill-child", *prefix, "pod/cw-standby", "--pod=30s"]
         words += ["--grace=300s", "--", "sh", "-c", _JOB, str(status)]
         self.process = self._stack.enter_context(subprocess.Popen(words))
         self._stack.callback(self.process.kill)
@@ -204,3 +204,40 @@ def test_a_pod_whose_job_has_run_says_so_when_it_asks_again(pod):
     Path("end").touch()
     assert pod.process.wait(30) == 143
     assert "has-run=" in pod.questions["start"]
+
+
+@pytest.mark.parametrize(("results", "has_failed"), [("false false", True), ("false true false", False)])
+def test_a_job_that_the_kubelet_ends_for_its_probe_has_failed_and_is_not_saved(pod, results, has_failed):
+    pod.answers |= {"term": ["return 1 0 0"], "ended": ["has-run", "none"]}
+    # Probes find the wrapper by its root folder, which it must not share with other tests.
+    own_root = (
+        'mkdir usr proc; mount -R /usr usr; mount -R /proc proc; cp -P /bin /lib* .; exec chroot . "$@"'
+    )
+    pod.start(9, ["sh", "-c", own_root, "sh"])
+    wrapper = Path(f"/proc/{pod.process.pid}/task/{pod.process.pid}/children").read_text().strip()
+    enter = ["nsenter", "--pid", "--root", "--wd", "--target", wrapper]
+    for result in results.split():
+        status = subprocess.call([*enter, "pod/cw-standby", "--probe", "30", "0", "2", "exec", result])
+        assert status == (result == "false")
+    time.sleep(0.1)
+    pod.stop()
+    assert pod.process.wait(30) == 9
+    assert ("term" not in pod.questions, "leaving=" not in pod.questions["ended"]) == (has_failed, has_failed)
+
+
+@pytest.mark.parametrize("answer", ["run 0", "plain", "exec"])
+def test_the_job_has_the_pods_terminal_as_its_own(pod, answer):
+    pod.answers["start"] = [answer]
+    script = "trap 'exit 7' INT; echo ready >/dev/tty; while :; do sleep 0.02; done"
+    words = ["unshare", "--pid", "--mount-proc", "--kill-child", "setsid", "--ctty", "pod/cw-standby"]
+    master, slave = os.openpty()
+    with os.fdopen(master, "r+b", 0) as terminal, os.fdopen(slave, "rb") as pods_end:
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), pods_end)
+        with subprocess.Popen([*words, "--pod=30s", "--", "sh", "-c", script], **streams) as process:
+            try:
+                assert terminal.readline() == b"ready\r\n"
+                terminal.write(b"\x03")
+                assert process.wait(30) == 7
+            finally:
+                process.kill()
+    assert "term" not in pod.questions, "Ctrl-C is no stop signal"
