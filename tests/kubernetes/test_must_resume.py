@@ -6,11 +6,12 @@ from __future__ import annotations
 
 import subprocess
 from contextlib import contextmanager
+from copy import deepcopy
 
 import pytest
 import yaml
 
-from cw_snapshot.coordinator.kubernetes.admission import resume_mark, wrapping
+from cw_snapshot.coordinator.kubernetes.admission import probes, resume_mark, wrapping
 from cw_snapshot.coordinator.kubernetes.admission.annotations import pod_templates
 from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS, OWNERS_BY_NAME
 from tests.support.kubernetes.api_server import api_server
@@ -19,6 +20,7 @@ from tests.support.kubernetes.cluster import PROGRAMS, until
 from tests.support.kubernetes.controllers import kinds, manifests
 from tests.support.kubernetes.controllers.objects import add_metadata
 from tests.support.kubernetes.random_pods import (
+    OF_CONTAINER,
     random_job,
     random_pod,
     random_workload,
@@ -91,7 +93,9 @@ def test_the_policies_mark_and_refuse_by_the_rules_of_the_webhook(server):
         if isinstance(unchanged, str):  # such as a pod without its RuntimeClass
             continue
         marked = admitted_by_webhook(manifest)
-        templates = filter(is_marked, pod_templates(marked))
+        templates = deepcopy(list(filter(is_marked, pod_templates(marked))))
+        for template in templates if manifest["kind"] == "LeaderWorkerSet" else ():  # as its pods will have
+            add_metadata(template, "labels", {f"{wrapping.LWS}name": "a"})
         codes = {reason.code for reason in map(wrapping.why_template_is_left_alone, templates) if reason}
         if codes:
             assert any(f"not protected ({code})" in answer for code in codes), (seed, answer)
@@ -100,7 +104,7 @@ def test_the_policies_mark_and_refuse_by_the_rules_of_the_webhook(server):
         assert isinstance(answer, dict), (seed, answer)
         assert resume_mark.needs_mark(manifest, None) == ("must-resume" in str(answer["spec"])), seed
         assert added_to(answer) == added_to(marked), seed
-    assert len(refusals) == 7
+    assert len(refusals) == 6
 
 
 def without_request(manifest):
@@ -146,6 +150,21 @@ def test_the_policy_wraps_the_pods_of_the_same_owners_as_the_webhook(server):
                 {wrapping.owner_kind_of_pod(answer).name} if wrapping.is_wrapped(answer) else set()
             )
     assert wrapped_kinds >= {"Job", "TFJob", "MPIJob", "VolcanoJob"}
+
+
+def test_the_policy_changes_probes_as_the_webhook_does(server):
+    changed = 0
+    for fields in OF_CONTAINER:
+        manifest = pod({}) | {"spec": {"containers": [{"name": "a", "image": "a", **fields}]}}
+        (container,) = tried(server, manifest, "default")["spec"]["containers"]  # with its defaults
+        if wrapping.why_left_alone(manifest) is None:
+            container |= probes.changed_fields(container, "/.cw-snapshot/pod/cw-standby")
+        (answer,) = tried(server, manifest)["spec"]["containers"]
+        manifest["spec"]["containers"] = [container]
+        (expected,) = tried(server, manifest, "default")["spec"]["containers"]
+        assert answer | {"command": [], "volumeMounts": []} == expected | {"command": [], "volumeMounts": []}
+        changed += "--probe" in str(answer)
+    assert changed == 6
 
 
 def test_the_agents_may_read_each_kind_and_change_none(server):

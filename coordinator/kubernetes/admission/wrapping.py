@@ -10,6 +10,7 @@ import re
 from decimal import Decimal
 from typing import Any
 
+from cw_snapshot.coordinator.kubernetes.admission import probes
 from cw_snapshot.coordinator.records.kubernetes.owners import OWNERS, OwnerKind
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
@@ -38,7 +39,7 @@ _OUR_WRAPPERS = re.compile("cw-standby|resume-or-run")
 _NATIVE_RUNTIME = re.compile("nvidia.*|amd|runc|crun")
 _TRAINER_NAMES = ("pytorch", "node", "trainer", "train", "training")
 _SIDECAR = re.compile("proxy|sidecar|exporter|fluent|vault|logger|tensorboard")
-_PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
+_STANDBY = f"{WRAPPED_POD_MOUNT}/pod/cw-standby"
 _DEFAULT_GRACE_SECONDS = 30
 """Kubernetes' default for terminationGracePeriodSeconds."""
 _UNITS = {
@@ -146,12 +147,21 @@ def why_template_is_left_alone(template: Any) -> UnprotectedReason | None:
     limits = (trainer.get("resources") or {}).get("limits") or {}
     if quantity(limits.get(_AMD_GPU, 0)):
         return UnprotectedReason("other-gpus", _AMD_GPU)
-    if trainer.get("tty") or trainer.get("stdin"):
-        return UnprotectedReason("terminal")
-    if any(probe in trainer for probe in _PROBES):
-        return UnprotectedReason("probes")
+    probe_obstacle = _probe_obstacle(template, trainer)
+    if probe_obstacle:
+        return UnprotectedReason("probes", probe_obstacle)
     setting = foreign_sandbox(spec)
     return UnprotectedReason("sandbox", setting) if setting else None
+
+
+def _probe_obstacle(template: Any, trainer: Any) -> str:
+    """Return why a training container's probes can't be left to cw-standby, or ""."""
+    for owner in OWNERS:
+        is_of_owner = owner.pods and owner.pods.include(owner.pods.controller, labels_of(template))
+        # Its probes would succeed while it waits for a restore, and a Service would send it requests.
+        if is_of_owner and not owner.allows_probes and probes.has_probes(trainer):
+            return f"a {owner.name} may serve requests"
+    return probes.unsupported(trainer)
 
 
 def empty_dir_of_sidecar(pod: Any) -> str:
@@ -193,7 +203,7 @@ def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
     index = training_container(pod)
     trainer = spec["containers"][index]
     grace = spec.get("terminationGracePeriodSeconds", _DEFAULT_GRACE_SECONDS)
-    standby = [f"{WRAPPED_POD_MOUNT}/pod/cw-standby", f"--pod={grace}s", f"--grace={save_seconds}s"]
+    standby = [_STANDBY, f"--pod={grace}s", f"--grace={save_seconds}s"]
     # Only the driver can tell whether such a pod may start its command.
     if added_policy_of(pod) == NO_RETRIES:
         standby.append("--require-proof")
@@ -209,6 +219,8 @@ def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
         f"/spec/containers/{index}/volumeMounts": [*trainer.get("volumeMounts", ()), mount],
         f"/spec/containers/{index}/command": [*standby, *command],
     }
+    for name, value in probes.changed_fields(trainer, _STANDBY).items():
+        values_by_path[f"/spec/containers/{index}/{name}"] = value
     return [{"op": "add", "path": path, "value": value} for path, value in values_by_path.items()]
 
 

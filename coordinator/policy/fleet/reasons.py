@@ -240,10 +240,9 @@ KUBERNETES_TEXTS = _COMMON_TEXTS | {
     "elastic": ("its number of pods has changed", "restart all its pods, and keep their number constant"),
     "several-containers": ("several containers of a pod have GPUs", "start their work from one container"),
     "other-gpus": ("it uses AMD GPUs, which are not supported", "rely on its own checkpoints"),
-    "terminal": ("it has a terminal or standard input", "remove `tty` and `stdin`"),
     "probes": (
-        "its probes would fail during a snapshot or a restore",
-        "remove the training container's probes",
+        "its probes would fail during a snapshot or a restore, and can't be run through our wrapper",
+        "change or remove that probe of the training container",
     ),
     "sandbox": ("a setting of its pods prevents snapshots", "remove that setting"),
     "shared-empty-dir": (

@@ -37,7 +37,7 @@
     {{ . }}.?metadata.?labels[?'cw-snapshot/protect'].orValue('').lowerAscii() in ['false', 'off', 'no', '0', 'disabled'] ? 'opted-out' :
     size({{ . }}.spec.containers.filter(c, {{ include "has-gpus" "c" }})) > 1 ? 'several-containers' :
     string(dyn(main.?resources.?limits[?'amd.com/gpu'].orValue('0'))) != '0' ? 'other-gpus' :
-    main.?tty.orValue(false) || main.?stdin.orValue(false) ? 'terminal' :
-    has(main.livenessProbe) || has(main.readinessProbe) || has(main.startupProbe) ? 'probes' :
+    size({{ include "probes" "main" }}) > 0 &&
+      ({{ include "may-serve" . }} || {{ include "has-unsupported-probe" "main" }}) ? 'probes' :
     {{ include "has-foreign-sandbox" . }} ? 'sandbox' : '')[0]
 {{- end }}

@@ -26,6 +26,9 @@ spec:
     - {name: main, expression: "object.spec.containers[variables.index]"}
     - {name: path, expression: "'/spec/containers/' + string(variables.index)"}
     - {name: grace, expression: "object.spec.?terminationGracePeriodSeconds.orValue(30)"}
+    - name: probes
+      expression: >-
+        {{ include "cel" (list "probes" "variables.main") }}
   # One mutation, so that a failure leaves no pod half wrapped.
   mutations:
     - patchType: JSONPatch
@@ -34,6 +37,7 @@ spec:
           (has(object.metadata.labels) ? [] : [JSONPatch{op: 'add', path: '/metadata/labels', value: {}}]) +
           (has(object.spec.volumes) ? [] : [JSONPatch{op: 'add', path: '/spec/volumes', value: []}]) +
           (has(variables.main.volumeMounts) ? [] : [JSONPatch{op: 'add', path: variables.path + '/volumeMounts', value: []}]) +
+          {{ include "cel" (list "probe-patches" "variables.main") }} +
           [JSONPatch{op: 'add', path: '/metadata/labels/cw-snapshot~1wrapped', value: 'true'},
            JSONPatch{op: 'add', path: '/spec/terminationGracePeriodSeconds', value: variables.grace + {{ $save }}},
            JSONPatch{op: 'add', path: '/spec/volumes/-', value: Object.spec.volumes{

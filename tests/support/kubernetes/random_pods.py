@@ -34,11 +34,29 @@ _OF_POD = [
     {"volumes": [{"name": "cws", "emptyDir": {}}]},
     {"volumes": [{"name": "ours", "persistentVolumeClaim": {"claimName": "cws", "readOnly": True}}]},
 ]
-_OF_CONTAINER = [
+UNSUPPORTED_PROBES = [
+    {"grpc": {"port": 1}},
+    {"exec": {"command": ["sh", "-c", "ps $(cat /run/a.pid)"]}},
+    {"tcpSocket": {"port": "unknown"}},
+    {"tcpSocket": {"port": 1, "host": "other"}},
+    {"httpGet": {"port": 1, "scheme": "HTTPS"}},
+    {"httpGet": {"port": 1, "path": "/a b"}},
+    {"httpGet": {"port": 1, "httpHeaders": [{"name": "A", "value": "$(B)"}]}},
+]
+OF_CONTAINER = [
     {"tty": True},
     {"stdin": True},
     {"args": ["sh", "-c", "exec /x/cw-standby --job-id a -- b"]},
     *({f"{kind}Probe": {"tcpSocket": {"port": 1}}} for kind in ("liveness", "readiness", "startup")),
+    {
+        "ports": [{"containerPort": 81}, {"name": "web", "containerPort": 80}],
+        "env": [{"name": "A", "value": "1"}],
+        "startupProbe": {"tcpSocket": {"port": "web"}, "periodSeconds": 7, "initialDelaySeconds": 2},
+        "livenessProbe": {"httpGet": {"port": "web", "httpHeaders": [{"name": "A", "value": "b"}]}},
+    },
+    {"livenessProbe": {"exec": {"command": ["test", "-e", "/up"]}, "timeoutSeconds": 5}},
+    {"readinessProbe": {"httpGet": {"port": 80, "path": "/up?a=%20"}}},
+    *({"readinessProbe": probe} for probe in UNSUPPORTED_PROBES),
 ]
 _RESOURCES = [
     *({"requests": {"memory": size}} for size in ("1Gi", "1G", "1500M", "2e9", "1.5Ti")),
@@ -131,7 +149,7 @@ def random_pod(seed: int) -> dict[str, Any]:
     containers = [
         {"name": name, "image": "image", "resources": maybe(0.7, _RESOURCES)}
         | maybe(0.7, [{"command": ["python", "$(X) 'ü'\n"]}, {"args": ["--", "x"]}])
-        | maybe(0.15, _OF_CONTAINER)
+        | maybe(0.15, OF_CONTAINER)
         for name in names
     ]
     api, kind = draw.choice(_OWNERS)

@@ -14,7 +14,7 @@ import pytest
 from cw_snapshot.coordinator.kubernetes.admission import webhook, wrapping
 from cw_snapshot.coordinator.kubernetes.admission.runs import is_over, member_of
 from cw_snapshot.lab import certificates
-from tests.support.kubernetes.random_pods import random_pod
+from tests.support.kubernetes.random_pods import UNSUPPORTED_PROBES, random_pod
 from tests.support.kubernetes.table_api import TEMPLATE, TableApi, job_spec
 
 GPU = {"resources": {"limits": {"nvidia.com/gpu": "8"}}}
@@ -61,6 +61,47 @@ def test_a_pod_with_amds_gpus_is_left_alone(table, gpus, is_wrapped):
 )
 def test_gpus_may_be_named_after_their_model_and_nics_are_none(resource, gpus):
     assert wrapping.gpus_in({"resources": {"limits": {resource: "2"}}}) == gpus
+
+
+def pod_with(table, container, **labels):
+    template = {"spec": {"containers": [{"name": "a", **container}]}}
+    return table.pod("pod", table.job(1, template=template), labels=labels)
+
+
+def test_probes_are_run_by_the_wrapper_and_a_terminal_stays(table):
+    container = {
+        "tty": True,
+        "ports": [{"name": "web", "containerPort": 80}],
+        "startupProbe": {"tcpSocket": {"port": "web"}, "failureThreshold": 30},
+        "livenessProbe": {"httpGet": {"port": 81, "httpHeaders": [{"name": "A", "value": "b"}]}},
+        "readinessProbe": {"exec": {"command": ["true"]}, "timeoutSeconds": 5, "periodSeconds": 2},
+    }
+    (wrapped,) = pod_with(table, container)["spec"]["containers"]
+    words = [wrapped["command"][0], "--probe"]
+    assert wrapped["startupProbe"]["exec"]["command"] == [*words, "1", "0", "30", "tcp", "80"]
+    assert wrapped["livenessProbe"] == {
+        "exec": {"command": [*words, "1", "300", "3", "http", "81", "/", "A: b"]},
+        "timeoutSeconds": 11,
+    }
+    assert wrapped["readinessProbe"] == {
+        "exec": {"command": [*words, "5", "0", "0", "exec", "true"]},
+        "timeoutSeconds": 15,
+        "periodSeconds": 2,
+    }
+    assert wrapped["tty"] and [variable["name"] for variable in wrapped["env"]] == ["CW_PROBE_IP"]
+
+
+@pytest.mark.parametrize("probe", UNSUPPORTED_PROBES)
+def test_a_probe_that_the_wrapper_cant_run_is_named_and_stays(table, probe):
+    pod = pod_with(table, {"livenessProbe": probe})
+    assert not wrapping.is_wrapped(pod) and pod["spec"]["containers"][0]["livenessProbe"] == probe
+    reason = wrapping.why_left_alone(pod)
+    assert (reason.code, reason.evidence.split()[0]) == ("probes", "livenessProbe")
+
+
+def test_a_pod_that_may_serve_never_looks_ready_through_us(table):
+    pod = pod_with(table, {"readinessProbe": {"tcpSocket": {"port": 1}}}, **{f"{wrapping.LWS}name": "a"})
+    assert not wrapping.is_wrapped(pod) and "may serve" in wrapping.why_left_alone(pod).evidence
 
 
 def test_no_pod_is_wrapped_twice_or_loses_a_word(table):
