@@ -168,6 +168,18 @@ def switched_off(record: PodRunRecord, now: float) -> PodRunRecord:
     return replace(record.anew(now, WHY_STARTED_ANEW), reason=UnprotectedReason(SWITCHED_OFF))
 
 
+def reopened(record: PodRunRecord, now: float) -> PodRunRecord:
+    """Return the record of a run whose failed container is to join the present generation again.
+
+    That is for an MPIJob, whose launcher often fails until it can reach all workers. These keep running, and
+    so would never be part of the next generation. Once there is a snapshot, that must not outlive a failure.
+    """
+    generation = record.generation
+    if generation.state != "ended" or generation.may_have_snapshot:
+        return record
+    return replace(record, generation=replace(generation, state="starting", since=now))
+
+
 def with_wrapper(record: PodRunRecord, rank: int, *, withholds_exit: bool) -> PodRunRecord:
     """Note of which release a waiting rank's cw-standby is. Every rank waits before each restore."""
     generation = record.generation

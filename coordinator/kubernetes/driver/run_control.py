@@ -38,7 +38,12 @@ from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, Kuber
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
-from cw_snapshot.coordinator.records.kubernetes.owners import JOB, JOB_SET, STATEFUL_SET, owner_kind_at
+from cw_snapshot.coordinator.records.kubernetes.owners import (
+    JOB,
+    JOB_SET,
+    STATEFUL_SET,
+    owner_kind_at,
+)
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     PodCensus,
     PodRun,
@@ -420,6 +425,8 @@ class PodRunControl:
                 return PodStart.WAIT, stored
             current = decisions.with_census(stored, census) if census else stored
             current = decisions.switched_off(current, now) if is_off else current
+            if record.run.is_mpi_job:
+                current = decisions.reopened(current, now)
             decision = decisions.decide_start(current, now - began, now)
             noted = decisions.with_wrapper(decision.record, rank, withholds_exit=pod.withholds_exit)
             return decision.answer, noted

@@ -154,12 +154,25 @@ class Kubernetes:
             self._signal_daemon(node, b"kubelet.json", signal.SIGCONT)
 
     def _signal_daemon(self, node: str, word: bytes, number: int) -> None:
-        """Signal those of a node's own processes that have `word` in their command line."""
+        for pid in self._daemons(node, word):
+            with suppress(OSError):
+                os.kill(pid, number)
+
+    def _daemons(self, node: str, word: bytes) -> Iterator[int]:
+        """Yield those of a node's own processes that have `word` in their command line."""
         cgroup = Path((self.folder / node / "cgroups").read_text().split()[0])
         for pid in (cgroup / _DAEMONS / "cgroup.procs").read_text().split():
             with suppress(OSError):
                 if word in Path(f"/proc/{pid}/cmdline").read_bytes():
-                    os.kill(int(pid), number)
+                    yield int(pid)
+
+    def load_image(self, archive: Path) -> None:
+        """Give each node an image that only some tests need."""
+        for node in NODES:
+            enter = ["nsenter", "--mount", f"--target={next(self._daemons(node, b'containerd.toml'))}"]
+            with archive.open("rb") as content:
+                words = [*enter, "ctr", "--namespace=k8s.io", "images", "import", "-"]
+                subprocess.run(words, stdin=content, env=self.environment, check=True)
 
     def mark_silent(self, node: str) -> None:
         """The node controller would say so too, but it is told to be patient with this slow machine."""

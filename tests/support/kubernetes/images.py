@@ -31,7 +31,7 @@ def _output(*words: str | Path) -> str:
 
 
 @contextmanager
-def _image(
+def image(
     archive: Path, name: str, *entrypoint: str, more_path: str = "", arguments: tuple[str, ...] = ()
 ) -> Iterator[Path]:
     """Yields a root to fill, and packs it as `docker save` does."""
@@ -72,15 +72,15 @@ def _install(root: Path, *programs: str | Path) -> None:
 
 def build(folder: Path) -> None:
     folder.mkdir()
-    with _image(folder / "pause", PAUSE, "sleep", "infinity") as root:
+    with image(folder / "pause", PAUSE, "sleep", "infinity") as root:
         _install(root, "/usr/bin/sleep")
-    with _image(folder / "training", "localhost/training:1") as root:
+    with image(folder / "training", "localhost/training:1") as root:
         library = _output("/usr/bin/python3", "-c", "import sysconfig; print(sysconfig.get_path('stdlib'))")
         shutil.copytree(library, root / library[1:], ignore=shutil.ignore_patterns("config-*", "test"))
         tools = [f"/usr/bin/{name}" for name in ("python3", "sh", "sleep")]
         _install(root, *tools, *Path(library).glob("lib-dynload/*.so"))
         shutil.copy(CHECKOUT / "tests/support/jobs/exchange.py", root)
-    with _image(folder / "entry", WITH_ENTRY_POINT, "printf", "[%s]\n", arguments=("default",)) as root:
+    with image(folder / "entry", WITH_ENTRY_POINT, "printf", "[%s]\n", arguments=("default",)) as root:
         _install(root, "/usr/bin/printf")
     if RELEASED:
         (folder / "agent").symlink_to(Path(RELEASED).absolute())
@@ -90,5 +90,5 @@ def build(folder: Path) -> None:
 
 def build_agent(archive: Path, name: str, prefix: Path) -> None:
     """Make an empty image that runs the cw-snapshot of a virtual environment, which pods must mount."""
-    with _image(archive, name, f"{prefix}/bin/cw-snapshot", more_path=f":{prefix}/bin"):
+    with image(archive, name, f"{prefix}/bin/cw-snapshot", more_path=f":{prefix}/bin"):
         pass

@@ -55,6 +55,20 @@ def stay(run, name):
     run.asking[name] = replace(asking, attempt=replace(asking.attempt, has_run=True))
 
 
+@pytest.mark.parametrize(
+    ("kind", "has_snapshot", "is_same_job"),
+    [("MPIJob", False, True), ("MPIJob", True, False), ("PyTorchJob", False, False)],
+)
+def test_a_launcher_that_fails_before_any_snapshot_joins_its_workers(run, kind, has_snapshot, is_same_job):
+    submit(run, kind)
+    begin(run)
+    first_job = run.record.job
+    run.agent_notes(state="ended", has_snapshot=has_snapshot)
+    run.asking["a"] = AskingPod("team", run.asking["a"].name)
+    assert run.ask("a") == "run"
+    assert (run.record.generation.state, run.record.job == first_job) == ("starting", is_same_job)
+
+
 @pytest.mark.parametrize("kind", OWNERS_BY_NAME)
 def test_all_pods_are_wrapped_and_steered_and_are_one_run(run, kind):
     members = submit(run, kind, 3)
