@@ -100,6 +100,7 @@ def test_the_policy_and_the_webhook_give_the_same_affinity(server):
         {"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["h100"]}]},
     ]
     preferred = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": terms[0]}]}
+    of_mpi_job = {"operator-name": "mpi-operator", "job-name": "set"}
     steered = [
         pod(),
         index_3,
@@ -108,6 +109,7 @@ def test_the_policy_and_the_webhook_give_the_same_affinity(server):
         pod(
             labels={"leaderworkerset.sigs.k8s.io/name": "set", "leaderworkerset.sigs.k8s.io/group-index": "2"}
         ),
+        pod(uid="other", labels={f"training.kubeflow.org/{key}": value for key, value in of_mpi_job.items()}),
         pod(affinity={"podAffinity": {}}),
         pod(affinity={"nodeAffinity": preferred}),
         pod(affinity={"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": terms}}}),

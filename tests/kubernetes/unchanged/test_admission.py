@@ -46,6 +46,12 @@ def test_policy_and_webhook_agree(site) -> None:
         words = ("create", "-n", namespace, "--dry-run=server", "-f", "-", "-o", rf'jsonpath={shown}{{"\n"}}')
         return cluster.kubectl(*words, given=json.dumps(objects)).splitlines()
 
+    def pod_with_retries(seed):
+        """Any other is refused where it is not wrapped."""
+        pod = random_pod(seed)
+        pod["metadata"]["annotations"].pop("cw-snapshot/added-failure-policy", None)
+        return pod
+
     def asking_pod(seed):
         pod = random_pod(seed)
         pod["metadata"]["annotations"]["cw-snapshot/from" if seed % 2 else "cw-snapshot/must-resume"] = "true"
@@ -64,7 +70,7 @@ def test_policy_and_webhook_agree(site) -> None:
 
     by_policy = admitted("admission")
     assert 50 < sum("cw-snapshot/wrapped" in pod for pod in by_policy) < 150
-    assert not any("cw-snapshot/wrapped" in pod for pod in admitted("default"))
+    assert not any("cw-snapshot/wrapped" in pod for pod in admitted("default", pod_with_retries))
     assert not count_added(admitted("admission", random_job))
     try:
         site.install(ignoreDisruptions=True)
