@@ -148,9 +148,8 @@ SHAPES = [
         "a readiness probe",
         "job",
         container={"readinessProbe": {"exec": {"command": ["sleep", "0"]}}},
-        reason="probes",
     ),
-    ManifestShape("terminal", "`tty`", "jobset", container={"tty": True, "stdin": True}, reason="terminal"),
+    ManifestShape("terminal", "`tty`", "jobset", container={"tty": True, "stdin": True}),
     ManifestShape(
         "shared-empty-dir",
         "a sidecar that writes the job's `emptyDir`",
