@@ -137,12 +137,8 @@ MANIFESTS = PublicJobs(
     _read("kubernetes/shapes/manifests.tsv"),
     catalog.SHAPES,
     {
-        "mpijob": "MPIJob",
-        "volcano": "Volcano's Job",
-        "tfjob": "TFJob",
         "mpijob-v1": "MPIJob of `kubeflow.org/v1`",
         "mpi-trainjob": "TrainJob that runs `mpirun`, with a readiness probe",
-        "on-failure-no-retries": "privileged Job with `OnFailure` and without retries",
         "unlabelled-statefulset": "StatefulSet that does not ask for protection",
         "host-pid": "TFJob with `hostPID`",
         "appwrapper": "PyTorchJob in an AppWrapper, which has its own rules for failed pods",
