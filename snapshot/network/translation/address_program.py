@@ -47,10 +47,8 @@ SEND = 3
 """The kind of call that names a UDP peer: `connect`, `sendto` or `sendmsg`."""
 PEER = 4
 """Leads from a present address to the first one, for `accept` and `getpeername`."""
-SENDER = 5
-"""The same for the source of a datagram."""
-PROGRAM = 6
-"""Marks a program to which PEER and SENDER apply. Its address is :func:`packed_program`."""
+PROGRAM = 5
+"""Marks a program to which PEER applies. Its address is :func:`packed_program`."""
 PEER_KEY = struct.Struct("=Q16s2s6x")
 """In the map of peers: a UDP socket's cookie, and the real address and port to which it has sent."""
 PEER_VALUE = struct.Struct("=16s")
@@ -154,12 +152,18 @@ def assemble_for_peers(hook: CgroupHook, table: int, peers: int, offsets: Kernel
     first map that it uses is the table, except at `SHOWING_HOOKS`.
     """
     code = _AddressCode(hook)
+    if hook in _RECEIVE_HOOKS:
+        # Any other source stays real. After a migration, nftables redirects the first address of a UDP port,
+        # and an answer to that would clash with the question's conntrack entry, and be lost.
+        code.find_peer(peers, otherwise="end")
+        code.replace_address()
+        return code.end()
     if hook in SHOWING_HOOKS:
         code.find_peer(peers, otherwise="not_named")
         code.replace_address()
         code.jump("end")
         code.label("not_named")
-        code.find_entry(table, offsets, SENDER if hook in _RECEIVE_HOOKS else PEER, otherwise="end")
+        code.find_entry(table, offsets, PEER, otherwise="end")
         code.end_unless_program_is_marked(table, offsets)
         code.replace_address()
         return code.end()
@@ -177,10 +181,6 @@ def assemble_for_peers(hook: CgroupHook, table: int, peers: int, offsets: Kernel
         code.load64(R0, R6, _CALL_SOCKET)
         code.load32(R0, R0, _SOCKET_STATE)
         code.jump_if_equal(R0, _CONNECTED, "end")
-    code.find_entry(table, offsets, PEER, otherwise="has_one_address")
-    code.note_named_address(peers)
-    code.jump("end")
-    code.label("has_one_address")
     code.find_peer(peers, otherwise="end")
     code.call_on_map(_DELETE, peers, _COOKIE)
     return code.end()

@@ -47,7 +47,6 @@ from cw_snapshot.snapshot.network.translation.address_program import (
     PEERS_NAME,
     PROGRAM,
     SEND,
-    SENDER,
     SHOWING_HOOKS,
     VALUE,
     KernelOffsets,
@@ -155,20 +154,6 @@ def peer_entries(first_addresses: Mapping[str, str]) -> _Entries:
     return {(packed(present), _ANY_PORT, PEER): packed(first) for present, first in first_addresses.items()}
 
 
-def _sender_entries(entries: _Entries) -> _Entries:
-    """Return the SENDER entries that follow from the others. Pure.
-
-    A server answers a datagram at its source. So that is a first address only if the answer would reach the
-    same tree, which is not so after a migration alone, or while another tree has that address.
-    """
-    first_addresses = {address: first for (address, _, kind), first in entries.items() if kind == PEER}
-    return {
-        (address, _ANY_PORT, SENDER): first
-        for address, first in first_addresses.items()
-        if first_addresses.get(entries.get((first, _ANY_PORT, SEND), _NO_ADDRESS)) == first
-    }
-
-
 class TreeAddresses:
     """One tree's part of the node's table. The constructor attaches the programs if need be, removes the
     entries of ended trees, and reads this tree's. That is slow, so do it before a pause.
@@ -214,7 +199,7 @@ class TreeAddresses:
             entries = self._entries_of(PEER) | entries | self._entries_of(BIND)
         with _as_unavailable(), _locked_root() as root, ExitStack() as stack:
             if any(kind == PEER for _, _, kind in entries):
-                entries = entries | _sender_entries(entries) | self._program_entries()
+                entries = entries | self._program_entries()
             table = _open_table(root, stack)
             if table is None:
                 raise UnavailableError("somebody has removed cw-snapshot's BPF programs")

@@ -158,15 +158,13 @@ def seen(source):
     assert accepted_from == accepted.getpeername()[0] == client.getpeername()[0]
     assert accepted.getsockname()[0] == source
 
-    asker, echo = socket.socket(family, socket.SOCK_DGRAM), socket.socket(family, socket.SOCK_DGRAM)
-    for end in asker, echo:
-        end.settimeout(60)
-        end.bind((source, 0))
+    echo = socket.socket(family, socket.SOCK_DGRAM)
+    echo.bind((source, 0))
+    asker = socket.socket(family, socket.SOCK_DGRAM)
+    asker.bind((source, 0))
     asker.sendto(b"?", echo.getsockname())
-    _, sender = echo.recvfrom(1)
-    echo.sendto(b"!", sender)
-    assert asker.recvfrom(1)[1][0] == source, "an answer comes from the address that was asked"
-    print(accepted_from, sender[0], flush=True)
+    assert echo.recvfrom(1)[1][0] == source
+    print(accepted_from, flush=True)
 
 if sys.argv[1:]:
     sys.exit(seen(sys.argv[1]))
@@ -189,24 +187,24 @@ def test_the_programs_that_have_moved_see_their_peers_at_first_addresses():
     with ExitStack() as stack:
         stack.callback(remembered.remove_ended)
         (init, job), (_, neighbour) = start(stack, SEEING), start(stack, SEEING)
-        # Another tree has the first address of 127.0.0.6, so no datagram to that would arrive.
+        # Another tree has the first address of 127.0.0.6 now.
         first = {"127.0.0.5": A, "::1": "2001:db8::1", "127.0.0.6": "127.0.0.5"}
         entries = entries_for({A: "127.0.0.5", "2001:db8::1": "::1"}, {}, (), nat_has_ports=False)
         TreeAddresses(init).update(entries | peer_entries(first))
         for how in ("itself", "fork"):
-            assert job(how, "127.0.0.5") == f"{A} {A}"
-            assert job(how, "::ffff:127.0.0.5") == f"::ffff:{A} ::ffff:{A}"
-            assert job(how, "::1") == "2001:db8::1 2001:db8::1"
-            assert job(how, "127.0.0.6") == "127.0.0.5 127.0.0.6"
-            assert job(how, "127.0.0.7") == "127.0.0.7 127.0.0.7"
-        assert job("exec", "127.0.0.5") == neighbour("itself", "127.0.0.5") == "127.0.0.5 127.0.0.5"
+            assert job(how, "127.0.0.5") == A
+            assert job(how, "::ffff:127.0.0.5") == f"::ffff:{A}"
+            assert job(how, "::1") == "2001:db8::1"
+            assert job(how, "127.0.0.6") == "127.0.0.5"
+            assert job(how, "127.0.0.7") == "127.0.0.7"
+        assert job("exec", "127.0.0.5") == neighbour("itself", "127.0.0.5") == "127.0.0.5"
 
         changes = peer_entries({"127.0.0.7": B, "127.0.0.6": "127.0.0.6"})
         TreeAddresses(init).update(entries | changes, in_migration=True)
         seen = [job("itself", f"127.0.0.{number}") for number in (5, 6, 7)]
-        assert seen == [f"{A} {A}", "127.0.0.6 127.0.0.6", f"{B} 127.0.0.7"]
+        assert seen == [A, "127.0.0.6", B]
         remembered.forget(init)
-        assert job("itself", "127.0.0.5") == "127.0.0.5 127.0.0.5"
+        assert job("itself", "127.0.0.5") == "127.0.0.5"
 
 
 WITHOUT_MOUNT = """
