@@ -124,6 +124,8 @@ class RestoreRequest:
     """For a dry run: the containers have processes that will be killed first. So whatever is in use counts
     as free, such as ports, locks and memory.
     """
+    replaces_servers: bool = False
+    """Whether the job's servers have run afresh since `restarted_at`, and so written its temporary files."""
     before_changes: Callable[[], None] | None = None
     """Called after all checks, before any file is changed. If it raises, the restore is aborted."""
     checkpoint_wins_after: float | None = None

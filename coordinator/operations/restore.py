@@ -238,6 +238,7 @@ def _node_requests(
                 "logs": list(request.logs),
                 "checkpoint_wins_after": request.checkpoint_wins_after,
                 "is_occupied": request.is_occupied,
+                "replaces_servers": request.replaces_servers,
                 "outside": placed.outside[tree] if placed.outside else [],
             },
             files=request.files.for_open_files,

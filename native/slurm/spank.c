@@ -270,6 +270,14 @@ int slurm_spank_init_post_opt(spank_t spank, int argc, char **argv)
 	return 0;
 }
 
+static uint32_t number(spank_t spank, spank_item_t item)
+{
+	uint32_t value = 0;
+
+	spank_get_item(spank, item, &value);
+	return value;
+}
+
 static int variable_matches(spank_t spank, const char *name, const char *pattern)
 {
 	char value[TEXT] = "";
@@ -340,7 +348,7 @@ static const char *judge_no_requeue(spank_t spank, const char *rules, const char
 		find_word(spank, rules, ONCE_PREFIX, word);
 	int is_once = !strcmp(word, "yes");
 	is_once ? spank_setenv(spank, CW_ONCE_VARIABLE, "yes", 1) : spank_unsetenv(spank, CW_ONCE_VARIABLE);
-	must_resume = is_once && variable_matches(spank, "SLURM_RESTART_COUNT", "[1-9]*");
+	must_resume = is_once && number(spank, S_SLURM_RESTART_COUNT); /* the variable is set only later */
 	return has_option && !is_once ? NO_REQUEUE : NULL;
 }
 
@@ -363,14 +371,6 @@ static void choose_plugins(spank_t spank, const char *rules, const char *state)
 	}
 	has_plugins = *keys != '\0';
 	has_plugins ? spank_setenv(spank, PLUGINS_VARIABLE, keys, 1) : spank_unsetenv(spank, PLUGINS_VARIABLE);
-}
-
-static uint32_t number(spank_t spank, spank_item_t item)
-{
-	uint32_t value = 0;
-
-	spank_get_item(spank, item, &value);
-	return value;
 }
 
 /* Slurm's PMIx plugin leaks its TCP listener into every task (net_stream_listen of src/common/net.c). No task

@@ -12,6 +12,7 @@ in `RestoredFiles.__init__` list the kinds. docs/internals/job-files.md has the 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -163,6 +164,8 @@ class RestoredFiles:
             gap.ended_at,
             lambda path: not self._is_harmless(path),
             FilesChangedError,
+            gap.restarted_at if self._setting.replaces_servers else math.inf,
+            self._setting.is_occupied,
         )
         self.closed.roll_back(
             policy, terms, [file.path for file in self.records] + [place.path for place in self.places]

@@ -33,11 +33,11 @@ def test_it_resumes_after_a_save_and_after_its_nodes_death(site):
     job = preempted(site)
     site.restart(job)
     site.wait_counting(job, "train0")
+    assert site.finish(job, "train") == ("COMPLETED", "0:0")
     choose(site, start_after="1s")
     other = site.submit("#SBATCH --no-requeue\nsrun python3 count.py other")
     site.wait("it is protected", lambda: site.reasons().get(other) == "")
     assert site.slurm.facts(other)["Requeue"] == "1"
-    assert site.finish(job, "train") == ("COMPLETED", "0:0")
     site.lose(site.slurm.facts(other)["NodeList"])
     site.restart(other)
     site.wait_counting(other, "other0")

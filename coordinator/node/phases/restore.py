@@ -218,7 +218,11 @@ class RestoreParticipant(Participant):
             caller=caller.pid if caller else 0,
             inherited=inherited,
             addresses=AddressMap(addresses.own, addresses.peers, addresses.endpoints) if addresses else None,
-            setting=replace(setting, is_occupied=self._record["is_occupied"]),
+            setting=replace(
+                setting,
+                is_occupied=self._record["is_occupied"],
+                replaces_servers=self._record["replaces_servers"],
+            ),
         )
 
     def _planned_paths(self) -> tuple[Path, Path]:

@@ -61,7 +61,8 @@ class RestoreRecord(JobRecordJson):
     checkpoint_wins_after: float | None
     """As `RestoreRequest.checkpoint_wins_after`."""
     is_occupied: bool
-    """As `RestoreRequest.is_occupied`."""
+    replaces_servers: bool
+    """Both as in `RestoreRequest`."""
     outside: Sequence[Sequence[int]]
     """The local and remote port of each of the tree's TCP connections to a peer outside the job. The restore
     resets these connections.

@@ -464,7 +464,7 @@ class StepRestorer:
         executor = partial(ClusterExecutor, self._jobs, self._settings, survey.nodes, cluster)
         try:
             if survey.members:
-                self._exchange_servers(survey, request, executor(), repository)
+                request = self._exchange_servers(survey, request, executor(), repository)
             if any(task.get("has_writable_image") for task in survey.tasks):
                 request = replace(request, before_changes=partial(self._note_change, "has_changed_image"))
             report = restore(request, executor(), repository, NoProgress())
@@ -485,14 +485,19 @@ class StepRestorer:
 
     def _exchange_servers(
         self, survey: StepSurvey, request: RestoreRequest, executor: ClusterExecutor, repository: Repository
-    ) -> None:
+    ) -> RestoreRequest:
         """Kill what a gang's members have started afresh, unless a dry run refuses the snapshot. They then
-        run on, and the job starts from the top as its twin does.
+        run on, and the job starts from the top as its twin does. Return the request for the restore.
         """
-        if any(task["state"] == AFRESH for task in survey.tasks):
+        has_servers = any(task["state"] == AFRESH for task in survey.tasks)
+        record = self._documents.find(self._record.number, self._record.uid) or self._record
+        has_ended = self._step in record.starts and record.starts[self._step].has_ended_servers
+        request = replace(request, replaces_servers=has_servers or has_ended)
+        if has_servers:
             restore(replace(request, is_occupied=True), executor, repository, NoProgress(), plan_only=True)
             self._note_change("has_ended_servers")
         make_room(self._cluster, self._step, survey)
+        return request
 
     def _note_change(self, change: Literal["has_changed_image", "has_ended_servers"]) -> None:
         """Record this beforehand, since this process or an agent may die in the middle of the changes."""

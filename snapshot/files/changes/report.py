@@ -40,6 +40,8 @@ class RestartSetting:
     """Our own folders, such as the repository. One may lie in a temporary folder of the job."""
     is_occupied: bool = False
     """Whether this is only a plan, beside processes that will be killed first and may use anything."""
+    replaces_servers: bool = False
+    """Whether the job's servers have run afresh since its restart, and so written its temporary files."""
 
 
 def tree_changes(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -23,6 +24,10 @@ class ResumeTerms:
     """Says whether a path lies where the job works, and is not harmless."""
     refusal: type[CwError]
     """The error for a file that can't be put back."""
+    servers_since: float = math.inf
+    """From when the job's servers have run afresh, for its saved ones to replace them."""
+    is_occupied: bool = False
+    """Whether they still run."""
 
     def may_be_jobs(self, file: os.stat_result) -> bool:
         """Return whether a file on another disk may be from the job's earlier stay there."""

@@ -117,7 +117,7 @@ class TemporaryRollback:
         return [self._refusal(FileRecord(0, path, 0, 0, 0, 0), why) for path, why in refused.items()]
 
     def _later_entries(self, reader: FolderReader, known: Collection[str]) -> Iterator[ListedEntry]:
-        pending = [path for path in self._own if self.covers(f"{path}/file")]
+        pending = [path for path in self._own if self.covers(f"{path}/file") and not self._is_link(path)]
         while pending:
             for entry in reader.entries(pending.pop()):
                 is_folder = stat.S_ISDIR(entry.stat.st_mode)
@@ -136,6 +136,11 @@ class TemporaryRollback:
                 elif is_folder and entry.stat.st_ctime <= self._terms.snapshot_at:
                     pending.append(entry.path)
 
+    def _is_link(self, path: str) -> bool:
+        with suppress(OSError):
+            return stat.S_ISLNK(lstat_path(path, self._root).st_mode)
+        return False
+
     def _later_journals(self, known: Collection[str]) -> Iterator[ListedEntry]:
         """Yield what SQLite has left beside a database that lies directly in a shared folder, such as /tmp.
         It would replay that into the database.
@@ -153,9 +158,10 @@ class TemporaryRollback:
         """Return a clause that says why an entry may not be moved; "" if it may."""
         if self._policy is FilePolicy.REFUSE:
             return ", and `--files refuse` changes nothing"
-        if self._policy is FilePolicy.CHECK and entry.stat.st_ctime > self._terms.ended_at:
+        terms = self._terms
+        if self._policy is FilePolicy.CHECK and terms.ended_at < entry.stat.st_ctime < terms.servers_since:
             return " after the job's end"
-        if not stat.S_ISREG(entry.stat.st_mode):
+        if terms.is_occupied or not stat.S_ISREG(entry.stat.st_mode):
             return ""
         with as_ourselves():
             user = user_of(entry.path, self._root)

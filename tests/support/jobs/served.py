@@ -3,7 +3,7 @@
 ADDRESS is a host, or the path of a unix socket. Over TCP, each step has a new connection, as with HTTP
 without keep-alive. Both print `ROLE0 RUN STEP`, where RUN is new at each start. The server listens only after
 some seconds, and then creates FILE. The trainer fails unless the server is at its own step, and finishes once
-the file `train.end` exists.
+the file `train.end` exists. The server fails if its temporary files are another start's.
 """
 
 import itertools
@@ -25,6 +25,11 @@ def report(step):
 
 
 def serve():
+    latest, address = f"/tmp/served-{port}-latest", f"/tmp/served-{port}-address"  # as Ray keeps them
+    Path(latest).unlink(missing_ok=True)
+    Path(latest).symlink_to(f"/tmp/served-{run}")
+    Path(f"/tmp/served-{run}").mkdir()
+    Path(address).write_text(run)
     time.sleep(float(os.environ.get("LOADS", "4")))
     listener = socket.create_server(place if is_unix else ("", port), family=family)
     for name in ready:
@@ -34,6 +39,7 @@ def serve():
     while True:
         with listener.accept()[0] as client:
             while client.recv(1):  # a probe sends nothing
+                assert Path(latest).resolve().name.endswith(run) and Path(address).read_text() == run
                 client.sendall(b"%8d" % next(steps))
 
 
