@@ -335,10 +335,13 @@ class RestoreParticipant(Participant):
         return result
 
     def _go(self) -> RestoreGoResult:
-        tree_restore, _ = self._restoring
+        tree_restore, reader = self._restoring
         if self._request.addresses is not None:
             self._addresses_translated = True
-            translate_addresses(tree_restore, self._request.addresses, self._request.into, self._nft_table)
+            commands = (process.get("cmdline", []) for process in reader.metadata["processes"])
+            translate_addresses(
+                tree_restore, self._request.addresses, self._request.into, self._nft_table, commands
+            )
         # Record first: from now on, every query for the job must find this tree, even in a restarted agent.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0

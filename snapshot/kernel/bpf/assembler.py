@@ -44,6 +44,9 @@ class Assembler:
     def divide(self, to: int, value: int) -> None:
         self._add(0x37, to, value=value)
 
+    def mask(self, to: int, value: int) -> None:
+        self._add(0x57, to, value=value)
+
     def set_map(self, to: int, descriptor: int) -> None:
         self._add(0x18, to, _MAP_DESCRIPTOR, value=descriptor)
         self._add(0)  # the upper half of a 64-bit value

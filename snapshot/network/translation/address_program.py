@@ -49,6 +49,9 @@ PEER = 4
 """Leads from a present address to the first one, for `accept` and `getpeername`."""
 PROGRAM = 5
 """Marks a program to which PEER applies. Its address is :func:`packed_program`."""
+CONNECT_BLOCK = 6
+"""As CONNECT, for `BLOCK_PORTS` ports, of which the key has the first. Any CONNECT entry comes before it."""
+BLOCK_PORTS = 256
 PEER_KEY = struct.Struct("=Q16s2s6x")
 """In the map of peers: a UDP socket's cookie, and the real address and port to which it has sent."""
 PEER_VALUE = struct.Struct("=16s")
@@ -227,9 +230,20 @@ class _AddressCode(Assembler):
             self.store32_value(FRAME, _PORT, 0)
             self.call_on_map(_LOOK_UP, table, _INODE)
             self.jump_unless_equal(R0, 0, has_entry)
+            if kind == CONNECT:
+                self._look_up_block(table)
+                self.jump_unless_equal(R0, 0, has_entry)
             self._follow(namespace, namespace, offsets.parent)
         self.jump(otherwise)
         self.label(has_entry)
+
+    def _look_up_block(self, table: int) -> None:
+        self.load32(R0, R6, _CALL_PORT)
+        self.mask(R0, 0xFF)  # in network order, that is the port's upper byte
+        self.store32(FRAME, _PORT, R0)
+        self.store32_value(FRAME, _KIND, CONNECT_BLOCK)
+        self.call_on_map(_LOOK_UP, table, _INODE)
+        self.store32_value(FRAME, _KIND, CONNECT)
 
     def end_unless_program_is_marked(self, table: int, offsets: KernelOffsets) -> None:
         """Go on only if the caller's program has a PROGRAM entry. Follows :meth:`find_entry`; keeps R0."""

@@ -36,7 +36,9 @@ from cw_snapshot.snapshot.kernel.bpf.calls import CgroupHook
 from cw_snapshot.snapshot.network.translation import address_program, cgroup_root
 from cw_snapshot.snapshot.network.translation.address_program import (
     BIND,
+    BLOCK_PORTS,
     CONNECT,
+    CONNECT_BLOCK,
     HOOKS,
     KEY,
     NAME,
@@ -152,6 +154,18 @@ def entries_for(
 def peer_entries(first_addresses: Mapping[str, str]) -> _Entries:
     """Return the entries by which a tree sees its peers at their first addresses. Pure."""
     return {(packed(present), _ANY_PORT, PEER): packed(first) for present, first in first_addresses.items()}
+
+
+def range_entries(first_addresses: Mapping[str, str], ports: range) -> _Entries:
+    """Return the entries that lead these TCP ports of a first address to its tree, also if another tree has
+    that address now. The range is rounded outwards to whole blocks. Pure.
+    """
+    blocks = range(ports.start - ports.start % BLOCK_PORTS, ports.stop, BLOCK_PORTS) if ports else ()
+    return {
+        (packed(first), block, CONNECT_BLOCK): packed(present)
+        for present, first in first_addresses.items()
+        for block in blocks
+    }
 
 
 class TreeAddresses:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.network import netns
-from cw_snapshot.snapshot.network.translation import old_addresses, remembered, reserved_ports
+from cw_snapshot.snapshot.network.translation import old_addresses, ray_ports, remembered, reserved_ports
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.runtimes import lookup
 
@@ -45,9 +46,16 @@ def check_translation(addresses: AddressTables | None, into: Placeholder | None)
 
 
 def translate_addresses(
-    tree_restore: TreeRestore, addresses: AddressTables, into: Placeholder | None, nft_table: str
+    tree_restore: TreeRestore,
+    addresses: AddressTables,
+    into: Placeholder | None,
+    nft_table: str,
+    commands: Iterable[Sequence[str]],
 ) -> None:
-    """Lead the addresses that the job remembers to its present ones, and leave other programs alone."""
+    """Lead the addresses that the job remembers to its present ones, and leave other programs alone.
+
+    :param commands: those of the tree's processes.
+    """
     assert tree_restore.launched is not None
     local_addresses: set[str] = set()
     with network_of(into):
@@ -56,6 +64,7 @@ def translate_addresses(
     targets = remembered.usable_targets(addresses.former)
     entries = remembered.entries_for(targets, addresses.own, local_addresses, nat_has_ports=False)
     entries |= remembered.peer_entries(addresses.first)
+    entries |= remembered.range_entries(addresses.first, ray_ports.worker_ports(commands))
     nat = False
     if entries:
         try:

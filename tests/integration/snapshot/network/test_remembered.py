@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.bpf.btf import BtfError, KernelTypes
-from cw_snapshot.snapshot.network.translation import remembered
+from cw_snapshot.snapshot.network.translation import ray_ports, remembered
 from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, SEND, packed
 from cw_snapshot.snapshot.network.translation.remembered import (
     TreeAddresses,
@@ -145,6 +145,20 @@ def test_only_that_tree_is_led_elsewhere():
         assert job("bind", A, 80) == "127.0.0.5"
         remembered.forget(init)
         assert job("bind", A, 80) == "fails"
+
+
+@pytest.mark.root
+def test_rays_new_workers_are_reached_at_an_address_that_another_tree_has_now():
+    raylet = ["/ray/raylet", "--min_worker_port=10002", "--max_worker_port=19999"]
+    ports = ray_ports.worker_ports([[], ["python", *raylet[1:]], raylet])
+    assert not ray_ports.worker_ports([["python", *raylet[1:]], ["raylet", "--min_worker_port=0", raylet[2]]])
+    with ExitStack() as stack:
+        stack.callback(remembered.remove_ended)
+        init, job = start(stack)
+        TreeAddresses(init).update(remembered.range_entries({"127.0.0.5": "127.0.0.6"}, ports))
+        reached = [job("connect", "127.0.0.6", port) for port in (80, 10002, 19999, 29500)]
+        assert reached == ["127.0.0.6", "127.0.0.5", "127.0.0.5", "127.0.0.6"]
+        assert job("connect", "::ffff:127.0.0.6", 12000) == "::ffff:127.0.0.5"
 
 
 SEEING = """

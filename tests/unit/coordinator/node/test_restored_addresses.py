@@ -41,5 +41,5 @@ def test_without_bpf_only_a_private_network_gets_nat(monkeypatch, into, has_nat)
     assert (finding.code, finding.evidence) == ("old-addresses", "no BTF")
     assert ("Open MPI" if has_nat else "not redirected") in finding.what
     tree_restore = SimpleNamespace(launched=SimpleNamespace(init=1), notes=[])
-    addresses.translate_addresses(tree_restore, moved, into, "table")
+    addresses.translate_addresses(tree_restore, moved, into, "table", [])
     assert tables == [has_nat]
