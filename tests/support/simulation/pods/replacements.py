@@ -90,4 +90,5 @@ def replace_kubernetes(proc: Path) -> None:
     driver.publish_hook = _nothing
     driver._was_changed = _returning(False)  # a simulated container has no files
     driver._has_gpu_devices = _returning(False)  # or it would look at a real process with that pid
+    driver.ContainerRoot = _nothing
     driver.sessions.may_run_sshd = _returning(False)
