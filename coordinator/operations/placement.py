@@ -107,6 +107,10 @@ class Placement:
     address to which new connections go. remembered_addresses.py adds the listening ports of each tree that
     was started on a node where another tree now runs.
     """
+    contested: list[list[Any]] = field(default_factory=list)
+    """As `redirects`, for such ports on which the other tree listens too. They are redirected only in the
+    job's own calls, and not recorded: an open connection to one of them is the other tree's.
+    """
     first_addresses: dict[str, str] = field(default_factory=dict)
     """Maps each new address to the one that its tree had at the job's start, if they differ."""
     notes: list[str] = field(default_factory=list)
@@ -119,7 +123,8 @@ class Placement:
         """All redirections as one table for a node to install: from an old address of the job, or from
         `PROTOCOL ADDRESS PORT` for a migrated port, to the new address.
         """
-        return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
+        ports = (*self.contested, *self.redirects)
+        return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in ports}
 
     def with_first_addresses(self, at_take: Mapping[str, str]) -> Placement:
         """Return a copy of this placement that has its `first_addresses`, given those at the take."""

@@ -12,7 +12,8 @@ lost tree. Nothing is redirected there.
 If `restore --nodes` or `migrate` gives a tree's first node to another tree, the TCP ports on which only the
 first tree listens are redirected to the first tree, and a note names them. If another program on the node
 listens on such a port, the command refuses. A recovery does the same if the surviving tree is refused on its
-first node, for example for a file that only its present node has.
+first node, for example for a file that only its present node has. After a restore, and until the next
+migration, the job also reaches the first tree on the ports on which both listen, as servers of one kind do.
 
 When the other tree has left that node again, its addresses lead to the first tree, except for the ports on
 which only the other tree listens. The addresses of any other node that a tree has left mean the tree that
@@ -124,15 +125,18 @@ def keep_remembered(
     placement: Placement, old: Sequence[OldTree], job: ClusterJob, interfaces: Mapping[str, Interfaces]
 ) -> Placement:
     """Return a placement in which the addresses of each tree's first node lead to that tree: all ports if the
-    job has left that node, else the TCP ports on which only that tree listens. Its notes say which addresses
+    job has left that node, else the TCP ports on which that tree listens. Its notes say which addresses
     reach another tree than before.
 
     :param job: its record at the take.
     :param interfaces: of each new node.
     """
     trees_on: dict[str, list[int]] = {}
+    start_nodes = dict(enumerate(job.start_nodes))
+    trees_together: dict[tuple[str, str | None], list[int]] = {}  # by their present and their first node
     for placed in placement.trees:
         trees_on.setdefault(placed.node, []).append(placed.tree)
+        trees_together.setdefault((placed.node, start_nodes.get(placed.tree)), []).append(placed.tree)
     node_at = _nodes_by_address(trees_on, interfaces)
     # A tree's `own` maps its old addresses to its new ones. Reversed, so that the lowest-numbered tree of a
     # node gets the node's addresses.
@@ -154,20 +158,24 @@ def keep_remembered(
     # `former` redirects all ports of an address, and `redirects` single ports.
     former = dict(placement.former)
     redirects = {(kind, address, port): to for kind, address, port, to in placement.redirects}
+    contested = []
     # For the notes, by first node and tree: the tree's listening ports that still lead to it there, and those
     # that lead to another tree.
     kept_ports: dict[tuple[str, int], set[int]] = {}
     shared_ports: dict[tuple[str, int], set[int]] = {}
     for address, tree, new_address in _first_addresses(placement, old, job, interfaces, tree_at):
-        own_ports = ports([tree], new_address)
+        own_ports = ports(trees_together[placement.trees[tree].node, start_nodes.get(tree)], new_address)
         node = node_at.get(address)
         if node is not None:
-            # Another tree runs on this tree's first node, and keeps the ports on which it listens.
+            # Another tree runs on this tree's first node. The job knows that one by its own first address.
             occupant_ports = ports(trees_on[node], address)
             for port in sorted(own_ports - occupant_ports):
                 redirects.setdefault(("tcp", address, port), new_address)
+            contested += [["tcp", address, port, new_address] for port in sorted(own_ports & occupant_ports)]
             redirected_ports = {
-                port for port in own_ports if redirects.get(("tcp", address, port)) == new_address
+                port
+                for port in own_ports
+                if redirects.get(("tcp", address, port), new_address) == new_address
             }
             kept_ports.setdefault((node, tree), set()).update(redirected_ports)
             shared_ports.setdefault((node, tree), set()).update(own_ports - redirected_ports)
@@ -185,7 +193,7 @@ def keep_remembered(
     ]
     notes += _notes_on_later_nodes(placement, node_at, tree_at, kept_ports, ports)
     redirect_rows = [[kind, address, port, to] for (kind, address, port), to in redirects.items()]
-    return replace(placement, former=former, redirects=redirect_rows, notes=notes)
+    return replace(placement, former=former, redirects=redirect_rows, contested=contested, notes=notes)
 
 
 def _first_addresses(

@@ -90,7 +90,7 @@ def _make_folder(folder: Path) -> Path:
     return folder
 
 
-def _remember_addresses(_restore: object, addresses: AddressTables, _into: object, _table: str) -> None:
+def _remember_addresses(_restore: object, addresses: AddressTables, *_: object) -> None:
     for tree in trees.trees_here():
         tree.former = addresses.former
 

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.operations.remembered_addresses import (
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Severity
 from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.network.translation.remembered import usable_targets
 
 NODES = {f"n{n}": {"eth0": [f"10.0.0.{n}"], "docker0": ["172.17.0.1"]} for n in range(1, 9)}
 JOB = ClusterJob("job", 0, ["n1", "n2"], [], "")
@@ -114,11 +115,18 @@ def test_trees_that_share_a_node_return_together() -> None:
     assert return_to_first_nodes(["a", "b", "c"], ["x", "x", "y"], ["b", "b", "a"]) == ["a", "a", "b"]
 
 
-def test_a_port_on_which_both_listen_is_named_and_not_redirected() -> None:
+def test_a_port_on_which_both_listen_is_redirected_and_not_recorded() -> None:
     found = placed(restored(JOB, ["n3", "n2"]), ["n3", "n1"], [listener(80)], [listener(80)])
     assert found.redirects == [["tcp", "10.0.0.1", 1000, "10.0.0.3"]]
     (note,) = found.notes
-    assert all(part in note for part in ("n1 (MASTER_ADDR)", "only TCP port 1000", "both listen on port 80"))
+    assert "n1 (MASTER_ADDR)" in note and "only TCP port 80, 1000" in note
+    targets = usable_targets(found.redirect_table)
+    assert (targets["tcp 10.0.0.1 80"], targets["tcp 10.0.0.2 80"]) == ("10.0.0.3", "10.0.0.1")
+
+
+def test_all_trees_of_a_shifted_node_keep_their_ports() -> None:
+    found = placed(replace(JOB, nodes=["n1", "n2", "n2"]), ["n2", "n3", "n3"])
+    assert found.redirects == [["tcp", "10.0.0.2", port, "10.0.0.3"] for port in (1001, 1002)]
 
 
 def test_an_address_that_passes_to_another_tree_is_named() -> None:
