@@ -20,15 +20,17 @@ enum {
 	WRAPPER, /* its lock tells the wrapper's pid */
 	STARTED_LATE, /* plus the second in which the job has begun, if the kubelet may have taken it for started earlier */
 };
-/* By this signal a probe reports to the wrapper. Its value is REPORT, plus FAILURES if it has failed. */
+/* By this signal a probe reports to the wrapper. Its value is REPORT, plus FAILURES if it has failed, or
+ * UNTRIED if it has succeeded only by an excuse. */
 #define REPORT_SIGNAL SIGRTMAX
-enum { REPORT = 0x63770000, MOST_FAILURES = 0xFFFF };
+enum { REPORT = 0x63770000, UNTRIED = 0xFFFF };
 /* For so many seconds a probe waits for an excuse to end. So a usual start or pause changes no result. */
 enum { PATIENCE = 3 };
 enum { LOOK_NS = 20 * 1000 * 1000 };
 
 static double excused_since;
 static int failures, has_failed;
+static int is_unproven; /* the job runs, has not passed a probe, and has no mark STARTED_LATE */
 
 static int root_folder(void)
 {
@@ -56,16 +58,24 @@ static struct flock find_lock(off_t start, off_t length)
 void cw_excuse_probes(void)
 {
 	excused_since = cw_now();
+	is_unproven = 0;
 	set_lock(F_RDLCK, EXCUSED, 1);
 	set_lock(F_UNLCK, STARTED_LATE, 0);
+}
+
+static void mark_late_start(void)
+{
+	set_lock(F_RDLCK, STARTED_LATE + (off_t)cw_now(), 1);
+	is_unproven = 0;
 }
 
 void cw_end_excuse(void)
 {
 	static int has_had_job;
 
+	is_unproven = 1;
 	if (has_had_job || cw_now() >= excused_since + PATIENCE)
-		set_lock(F_RDLCK, STARTED_LATE + (off_t)cw_now(), 1);
+		mark_late_start();
 	fcntl(root_folder(), F_SETLK, &(struct flock){ .l_type = F_RDLCK, .l_start = WRAPPER, .l_len = 1 });
 	set_lock(F_UNLCK, EXCUSED, 1);
 	has_had_job = 1;
@@ -73,10 +83,16 @@ void cw_end_excuse(void)
 
 int cw_note_probe(const struct signalfd_siginfo *info)
 {
-	int fatal_count = info->ssi_int & MOST_FAILURES;
+	int fatal_count = info->ssi_int & UNTRIED;
 
 	if ((int)info->ssi_signo != REPORT_SIGNAL || info->ssi_int - fatal_count != REPORT)
 		return 0;
+	if (fatal_count == UNTRIED) {
+		if (is_unproven) /* a take has paused a job that is still starting, and its startup probe is over */
+			mark_late_start();
+		fatal_count = 0;
+	}
+	is_unproven &= fatal_count != 0;
 	failures = fatal_count ? failures + 1 : 0;
 	has_failed |= fatal_count && failures >= fatal_count;
 	return 1;
@@ -90,9 +106,10 @@ int cw_has_failed_probes(void)
 static void report(int fatal_count, int status)
 {
 	pid_t wrapper = find_lock(WRAPPER, 1).l_pid;
+	int value = status == UNTRIED ? UNTRIED : status ? fatal_count : 0;
 
-	if (wrapper > 0 && fatal_count > 0 && fatal_count <= MOST_FAILURES)
-		sigqueue(wrapper, REPORT_SIGNAL, (union sigval){ .sival_int = REPORT + (status ? fatal_count : 0) });
+	if (wrapper > 0 && fatal_count > 0 && fatal_count < UNTRIED)
+		sigqueue(wrapper, REPORT_SIGNAL, (union sigval){ .sival_int = REPORT + value });
 }
 
 static int is_excused(void)
@@ -117,7 +134,7 @@ static _Noreturn void become_original(char **words)
 	_exit(127);
 }
 
-/* Return its exit status. It is ended at its timeout, and by an excuse: its connection would hinder a take. */
+/* Return its exit status. It is ended at its timeout, and as UNTRIED by an excuse: its connection would hinder a take. */
 static int run_original(char **words, double timeout)
 {
 	double deadline = cw_now() + timeout;
@@ -143,7 +160,7 @@ static int run_original(char **words, double timeout)
 			waitpid(original, NULL, 0);
 			if (!has_excuse)
 				cw_log("the probe has not ended within %g s", timeout);
-			return !has_excuse;
+			return has_excuse ? UNTRIED : 1;
 		}
 		sigtimedwait(&exits, NULL, &(struct timespec){ .tv_nsec = LOOK_NS });
 	}
@@ -154,11 +171,11 @@ static int run_unless_excused(char **words, double timeout, double startup)
 {
 	for (double deadline = cw_now() + PATIENCE; is_excused();) {
 		if (cw_now() > deadline)
-			return 0;
+			return UNTRIED;
 		nanosleep(&(struct timespec){ .tv_nsec = LOOK_NS }, NULL);
 	}
 	int status = run_original(words, timeout);
-	return is_excused() || is_starting(startup) ? 0 : status;
+	return is_excused() || is_starting(startup) ? UNTRIED : status;
 }
 
 static int is_valid(int count, char **words)
@@ -176,5 +193,5 @@ int cw_probe(int count, char **words)
 	}
 	int status = run_unless_excused(words + 3, atof(words[0]), atof(words[1]));
 	report(atoi(words[2]), status);
-	return status;
+	return status == UNTRIED ? 0 : status;
 }

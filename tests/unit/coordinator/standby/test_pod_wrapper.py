@@ -11,9 +11,14 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeExcuse
+from cw_snapshot.coordinator.protocol.messages.records import RUN_LABEL
+from cw_snapshot.coordinator.records.jobs.standbys import process_key
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import program
 from tests.support.engine import eventually
 
@@ -206,19 +211,40 @@ def test_a_pod_whose_job_has_run_says_so_when_it_asks_again(pod):
     assert "has-run=" in pod.questions["start"]
 
 
-@pytest.mark.parametrize(("results", "has_failed"), [("false false", True), ("false true false", False)])
-def test_a_job_that_the_kubelet_ends_for_its_probe_has_failed_and_is_not_saved(pod, results, has_failed):
-    pod.answers |= {"term": ["return 1 0 0"], "ended": ["has-run", "none"]}
+def start_for_probes(pod):
     # Probes find the wrapper by its root folder, which it must not share with other tests.
     own_root = (
         'mkdir usr proc; mount -R /usr usr; mount -R /proc proc; cp -P /bin /lib* .; exec chroot . "$@"'
     )
     pod.start(9, ["sh", "-c", own_root, "sh"])
-    wrapper = Path(f"/proc/{pod.process.pid}/task/{pod.process.pid}/children").read_text().strip()
+    return Path(f"/proc/{pod.process.pid}/task/{pod.process.pid}/children").read_text().strip()
+
+
+def probe(wrapper, startup, command):
     enter = ["nsenter", "--pid", "--root", "--wd", "--target", wrapper]
+    return subprocess.call([*enter, "pod/cw-standby", "--probe", "30", str(startup), "2", "exec", command])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_take_does_not_cut_short_the_time_for_a_jobs_start(pod, has_started):
+    wrapper = start_for_probes(pod)
+    assert probe(wrapper, 0, "true" if has_started else "false") == (not has_started)
+    excuse = ProbeExcuse()
+    key = process_key(int(wrapper), procfs.read_stat(int(wrapper)).starttime)
+    excuse.begin(SimpleNamespace(standby=key, labels={RUN_LABEL: "run"}))
+    assert probe(wrapper, 0, "false") == 0
+    excuse.end()
+    time.sleep(0.2)
+    assert probe(wrapper, 1800, "false") == has_started
+
+
+@pytest.mark.parametrize(("results", "has_failed"), [("false false", True), ("false true false", False)])
+def test_a_job_that_the_kubelet_ends_for_its_probe_has_failed_and_is_not_saved(pod, results, has_failed):
+    pod.answers |= {"term": ["return 1 0 0"], "ended": ["has-run", "none"]}
+    wrapper = start_for_probes(pod)
     for result in results.split():
-        status = subprocess.call([*enter, "pod/cw-standby", "--probe", "30", "0", "2", "exec", result])
-        assert status == (result == "false")
+        assert probe(wrapper, 0, result) == (result == "false")
     time.sleep(0.1)
     pod.stop()
     assert pod.process.wait(30) == 9
