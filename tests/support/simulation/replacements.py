@@ -253,6 +253,7 @@ def _stand_ins() -> dict[str, object]:
         "snapshot.network.translation.old_addresses:remove": _nothing,
         "snapshot.network.translation.remembered:check_node": _nothing,
         "snapshot.network.translation.remembered:entries_for": lambda *_, **__: {},
+        "snapshot.network.translation.remembered:peer_entries": lambda *_: {},
         "snapshot.network.translation.reserved_ports:reserve": _nothing,
         "coordinator.node.jobs.listeners:answer": _returning({"listeners": []}),
         "coordinator.node.jobs.stale_redirects:RedirectSweeper": _returning(

@@ -19,5 +19,6 @@ def test_only_a_single_pod_that_stays_alone(monkeypatch, size, is_elastic, has_o
     monkeypatch.setattr(service, "mounted_files", lambda *_: None)
     run = PodRun("team", "job", "Job/job", size=size, gpus=True, is_elastic=is_elastic)
     record = Mock(run=run, job="job", same_step=False, mirror="", gpu_variables={}, nccl_plugins=())
-    variables = service.PodDriver._variables(Mock(), record, 0, os.getpid(), {}, has_jax=False)
+    question = Mock(has_jax=False, pod=Mock(command=["train"]))
+    variables = service.PodDriver._variables(Mock(), record, 0, os.getpid(), {}, question)
     assert (ONE_NODE in variables) == has_one_node

@@ -9,6 +9,7 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.parser import parse_policy
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.healing import healer as healer_module
 from cw_snapshot.coordinator.policy.healing import pods
 from cw_snapshot.coordinator.policy.healing.healer import Healer
@@ -140,7 +141,7 @@ def test_an_obstacle_is_posted_on_the_jobs_pod(ward, healer, monkeypatch):
     monkeypatch.setattr(pods, "post_event", Mock())
     monkeypatch.setattr(pods.PodTracker, "annotate", lambda _, jobs, _log: jobs)
     monkeypatch.setattr(pods.PodTracker, "drained", lambda *_: {})
-    healer.pods.annotate([Mock(id="j", namespace="team", labels={pods.POD_LABEL: "pod-0"})])
+    healer.pods.annotate([RunningJob("j", 0, 0, {pods.POD_LABEL: "pod-0"}, namespace="team")])
     ward.unread = {"a"}
     ward.wait(times=2)
     assert [call.args[1:3] for call in pods.post_event.mock_calls] == [("team", "pod-0")]
