@@ -60,7 +60,6 @@ static const struct {
 static char choice[16] = "default";
 static char request[256]; /* the value of --snapshot-from */
 static int wraps;
-static int must_resume; /* we have had a job of --no-requeue requeued */
 static int has_plugins; /* cw-task gives the task plugins for NCCL, also if it does not stay as its wrapper */
 static char image[TEXT], image_stamp[CW_STAMP_BYTES]; /* of pyxis */
 
@@ -348,7 +347,6 @@ static const char *judge_no_requeue(spank_t spank, const char *rules, const char
 		find_word(spank, rules, ONCE_PREFIX, word);
 	int is_once = !strcmp(word, "yes");
 	is_once ? spank_setenv(spank, CW_ONCE_VARIABLE, "yes", 1) : spank_unsetenv(spank, CW_ONCE_VARIABLE);
-	must_resume = is_once && number(spank, S_SLURM_RESTART_COUNT); /* the variable is set only later */
 	return has_option && !is_once ? NO_REQUEUE : NULL;
 }
 
@@ -528,6 +526,8 @@ int slurm_spank_task_init(spank_t spank, int argc, char **argv)
 {
 	int must_fork = cw_enter_script(), is_wrapped = wrap(spank, argc ? argv[0] : "", must_fork);
 	char pid[16];
+	/* We have had a job of --no-requeue requeued. The privileged hook is not told the count. */
+	int must_resume = variable_matches(spank, CW_ONCE_VARIABLE, "yes") && variable_matches(spank, "SLURM_RESTART_COUNT", "[1-9]*");
 
 	if (!is_wrapped && (*request || must_resume) && number(spank, S_JOB_STEPID) == SLURM_BATCH_SCRIPT)
 		refuse_request(spank);
