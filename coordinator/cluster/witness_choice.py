@@ -21,7 +21,6 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.store.interface import Document
 from cw_snapshot.coordinator.records.store.opening import open_shared_store
-from cw_snapshot.coordinator.schedulers import slurm_client
 from cw_snapshot.errors import CwError
 
 KEY = "witnesses.json"
@@ -68,6 +67,8 @@ def for_new_lease(
         if file.zones:
             return file.zones
         if settings.ask_slurm and slurm_allocation.JOB_LABEL in job.labels:
+            from cw_snapshot.coordinator.schedulers import slurm_client  # a restore must start quickly
+
             with dropping(CwError):  # the nodes' names and networks then spread the witnesses
                 return slurm_client.switches()
         return file.zones

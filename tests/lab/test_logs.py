@@ -39,7 +39,7 @@ def test_a_report_has_the_tracebacks_and_phases_of_all_nodes(
         with pytest.raises(CwError, match="Internal error"):
             AgentCall(clients["n2"], "Ask", wire.Question(topic="trees", json="{"), CALL_TIMEOUT)()
         restore = wire.BeginRestore(snapshot="s", manifest="m", whereabouts="{", files="refuse", record="{}")
-        restore.job_addresses = zstandard.compress(json.dumps([[[], []]] * 4).encode())
+        restore.job_addresses = zstandard.compress(json.dumps([[[], []]] * 5).encode())
         begin = wire.Begin(epoch=1, operation=operation, job="idle", restore=restore)
         assert refused(clients["n2"], begin).code == "internal"
     namespaces.kill_processes([lab.node("n3").namespace], labs._KILL_TIMEOUT)
