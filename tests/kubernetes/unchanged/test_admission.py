@@ -59,7 +59,7 @@ def test_policy_and_webhook_agree(site) -> None:
 
     def answers_to_asking():
         """Return the specs of the admitted objects, and the refusals of the others."""
-        items = [*map(random_workload, range(200)), *map(asking_pod, range(40))]
+        items = [*map(random_workload, range(400)), *map(asking_pod, range(40))]
         objects = json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
         words = ("create", "-n", "admission", "--dry-run=server", "-f", "-", "-o", r'jsonpath={.spec}{"\n"}')
         done = cluster.run(*words, given=objects)
