@@ -34,7 +34,7 @@ def test_a_script_that_waits_for_a_file_resumes_after_its_nodes_death(site):
     """
     job = submit_served(site, script, "-N1")
     wait_for_members(site, job, "0, 2")
-    site.wait("it is protected", lambda: site.reasons().get(job) == "")
+    site.wait("it has a snapshot", lambda: ": took " in site.runner_log.rpartition("has the steps")[2])
     site.lose(site.slurm.facts(job)["NodeList"])
     site.restart(job)
     assert starts(site, job, "train0") == [1]

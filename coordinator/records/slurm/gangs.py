@@ -8,13 +8,14 @@ Invariant: a gang resumes only when each of its members has a step that waits in
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import count
 
 from cw_snapshot.coordinator.records.commands import digests_of
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.record_parts import ProtectedStep, StepStartDecision, gang_name
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 JOINS_WITHIN = 300.0
 """A step that starts so many seconds after a gang's last member joins it only if the two are seen to talk.
@@ -37,8 +38,25 @@ def partner_of(record: SlurmJobRecord, new: ProtectedStep) -> ProtectedStep | No
     for step in record.running:
         if step.id in (record.joins.get(new.step), new.id):
             return step
-    partners = (step for step in record.running if _joins_unasked(step) and _joins_unasked(new))
-    return next((step for step in partners if abs(new.began - step.began) < JOINS_WITHIN), None)
+    return next(_unasked_partners(record, new.began), None) if _joins_unasked(new) else None
+
+
+def _unasked_partners(record: SlurmJobRecord, began: float) -> Iterator[ProtectedStep]:
+    return (
+        step for step in record.running if _joins_unasked(step) and abs(began - step.began) < JOINS_WITHIN
+    )
+
+
+def note_missed_member(record: SlurmJobRecord, number: str, began: float) -> None:
+    """Mark the steps that must not resume, since a notice has come before this one could join them.
+
+    A server that a save has stopped shows no evidence, and a single step is too young to have much to lose.
+    """
+    if number == BATCH or any(number in step.numbers for step in record.current):
+        return
+    for step in _unasked_partners(record, began):
+        if not step.members or any(member.is_called for member in step.members):
+            step.missed_member = number
 
 
 def _joins_unasked(step: ProtectedStep) -> bool:
@@ -71,6 +89,7 @@ def regrouped(record: SlurmJobRecord, step: ProtectedStep, new: Sequence[Protect
         absence="",
         has_failed=False,
         forecast="",
+        missed_member="",
         requested_snapshot="",
     )
 

@@ -404,10 +404,18 @@ class SlurmJobRecord:
             self._abandon_all(why, OutcomeCause.OWN_END)
         elif exhausted:
             self._abandon_all(exhausted.why, exhausted.cause)
+        self._abandon_split_gang()
         self._explain_start(untold)
         self.started = started
         self.nodes = nodes
         self._forget_last_attempt()
+
+    def _abandon_split_gang(self) -> None:
+        """A server that is resumed by itself never tells the script's second run that it is ready."""
+        late = next((step.missed_member for step in self.unfinished if step.missed_member), "")
+        if late:
+            why = f"step {late} had started too late to be saved together with the others"
+            self._abandon_all(why, OutcomeCause.UNPROTECTED)
 
     def _untold(self) -> list[ProtectedStep]:
         """Return the steps that this attempt has given up, if their line may have died with a node (P18).

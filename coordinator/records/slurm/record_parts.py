@@ -167,6 +167,8 @@ class ProtectedStep:
     """With the two before, as in `StepLinks` at the last look. Only a job with several steps gets one."""
     may_miss_peer: bool = False
     """Whether it may talk to a server that is not resumed with it, although nobody has seen that."""
+    missed_member: str = ""
+    """The number of a step that may talk to it, and could not join it before its save."""
     first_incarnation: int = 0
     """The snapshots of earlier incarnations have other members."""
     regrouped_at: float = 0

@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, Outc
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
 from cw_snapshot.coordinator.records.protection_switch import read_switch
+from cw_snapshot.coordinator.records.slurm import gangs
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.local_tasks import AFRESH
@@ -242,6 +243,8 @@ def _state_at_preemption(
     is_adopted = record and record.running_step(step)
     is_left_to_rank_0 = caller.facts.rank and runtime.time() < job.preempted + _FIRST_RANKS_SECONDS
     if record is None or not is_adopted:
+        if record:
+            _note_missed_member(caller, record)
         state = _unrecorded_save(caller, job, notice)
         if record and not holds_signal(state, runtime.time() + _LAST_QUESTIONS_SECONDS):
             _requeue_if_waiting(caller, record, job)
@@ -255,6 +258,19 @@ def _state_at_preemption(
             return None
     record = ask_for_saves(documents, record, job, [step], rule, terms, has_handler=notice.has_handler)
     return _follow(caller, record, notice)
+
+
+def _note_missed_member(caller: CallingTask, record: SlurmJobRecord) -> None:
+    """The other steps may be saved and requeued before the runner has seen this one. Joining undoes this."""
+    step = caller.step.step
+    reason = record.reasons.get(step)
+    if (
+        caller.facts.rank == 0
+        and caller.facts.state != "waiting"
+        and (not reason or reason.code == "too-young")
+    ):
+        note = partial(gangs.note_missed_member, number=step, began=runtime.time())
+        caller.documents.change_if_needed(record, note)
 
 
 def _saving_rule(fleet: FleetDocument | None, job: SqueueJob) -> FleetRule | None:

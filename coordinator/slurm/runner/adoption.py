@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 from itertools import count, islice
 
 from cw_snapshot.coordinator.cluster import mirrors
@@ -226,6 +227,13 @@ class StepAdopter:
         """
 
         def adopt_alone(step: ProtectedStep) -> None:
+            notice_at = selected.job.preempted or selected.record.warned_at
+            if notice_at and step.began < notice_at + 1:  # a later step may be that of a trap
+                note_missed = partial(gangs.note_missed_member, number=step.step, began=step.began)
+                selected.record = self._documents.change_if_needed(selected.record, note_missed)
+            if any(other.missed_member == step.step for other in selected.record.running):
+                self._note_reason(selected, step.step, _ABOUT_TO_JOIN)
+                return
             job_id = step.id or self._unused_id(selected.record, prefix + step.step)
             self._adopt(selected, replace(step, id=job_id), surveys[step.step], cluster)
 

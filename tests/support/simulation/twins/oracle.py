@@ -23,6 +23,7 @@ from tests.support.simulation.twins.job import (
 from tests.support.simulation.twins.plan import REQUEST_TROUBLES, End, Handler, Loading, Rows, Trouble
 from tests.support.simulation.twins.requests import request_faults
 
+_JOINS_WITHIN = 6.0
 _TICK = 1.0
 """The job acts once a second, so its times are no more exact than this."""
 _AT_ONCE = 4.0
@@ -466,6 +467,8 @@ def _true_causes(snapshot: TrueSnapshot, start: Attempt) -> set[OutcomeCause]:
     has_other_rows = copy.kind.script_empties_rows or start.first_rows != snapshot.memory.rows
     has_failed_restore = any(snapshot.at < at < start.created_at for at in copy.failed_restores)
     has_answered = any(_may_prefer_checkpoint(snapshot, one) for one in events)
+    server = copy.kind.server
+    first_start = start.created_at - (server.starts_in if server else 0)
     truths = {
         OutcomeCause.OWN_END: has_failed or any(one.episode.end in _OWN_ENDS for one in events),
         OutcomeCause.CHANGED: start.memory.command != snapshot.memory.command,
@@ -473,6 +476,11 @@ def _true_causes(snapshot: TrueSnapshot, start: Attempt) -> set[OutcomeCause]:
         OutcomeCause.OWN_CHECKPOINT: has_answered,
         OutcomeCause.RESTORE_FAILED: has_failed_restore,
         OutcomeCause.FAILED_REPEATING_WORK: has_failed,
+        # Its upload has ended between the restorer's listing and the tasks' start.
+        OutcomeCause.NO_SNAPSHOT: first_start - (snapshot.at + snapshot.seconds) < 1,
+        # The trainer had not yet joined its server.
+        OutcomeCause.UNPROTECTED: bool(server)
+        and any(one.at < one.attempt.created_at + _JOINS_WITHIN for one in events),
     }
     return {cause for cause, is_true in truths.items() if is_true}
 

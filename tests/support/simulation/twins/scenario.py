@@ -253,8 +253,10 @@ class TwinScenario(ABC):
 
     def _ask_for_explanation(self, interruption: Interruption) -> None:
         copy = interruption.attempt.copy
-        deadline = scheduler.now + _EXPLAINS_WITHIN
-        while not interruption.explanation and scheduler.now < deadline:
+        for pause in (0, *[_EXPLAINS_WITHIN / 3] * 3):
+            if interruption.explanation:
+                break
+            scheduler.sleep(pause)
             status = self._status()
             causes = [
                 f"{setback['outcome']} ({setback['cause']})"
@@ -263,5 +265,4 @@ class TwinScenario(ABC):
             ]
             job = self._listed_job(status, copy)
             interruption.explanation = (job and job["started_anew"]) or ", ".join(causes)
-            scheduler.sleep(0 if interruption.explanation else _EXPLAINS_WITHIN / 3)
         scheduler.note(f"{copy.name} has not resumed: {interruption.explanation or 'no cause'}", "status")

@@ -88,6 +88,15 @@ def test_members_resume_together_whatever_numbers_they_get(order):
     assert [member.step for member in record.running[0].members] == name.split("&")
 
 
+@pytest.mark.parametrize(("is_called", "resumes"), [(True, False), (False, True)])
+def test_a_save_before_a_step_could_join_its_servers_costs_the_resume(is_called, resumes):
+    record = with_gang()
+    for member in record.running[0].members:
+        member.is_called = is_called
+    gangs.note_missed_member(record, "3", 170)
+    assert bool(requeued(record).resumable) is resumes
+
+
 def test_a_changed_member_starts_all_anew_with_one_cause():
     record = requeued(with_gang())
     arrive(record, 0, "head")
