@@ -35,7 +35,8 @@ SYMMETRIC = "srun ray symmetric-run --address $head:6379 --min-nodes 2 $small --
 
 @pytest.fixture
 def site():
-    with slurm_site(4, grace=240) as made:
+    # The job returns to n1 within 70 s, when a step manager would repeat the kill of its first attempt.
+    with slurm_site(4, grace=240, step_manager=False) as made:
         yield made
         made.print_logs()
 
