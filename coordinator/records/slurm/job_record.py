@@ -366,6 +366,13 @@ class SlurmJobRecord:
         else:
             self.early_sessions[number] = sessions
 
+    def forget_preemption(self) -> None:
+        """Undo what a notice has left that has not ended the job."""
+        self.preempted_at = 0
+        self.cause = RequeueCause.UNKNOWN
+        for step in self.current:
+            step.missed_member = ""
+
     def begin_attempt(
         self, attempt: int, started: float, nodes: str, cause: RequeueCause, queued_at: float = 0
     ) -> None:

@@ -136,8 +136,7 @@ class AttemptTracker:
             if job.preempted:
                 stored.note_preemption(job.preempted)
             elif 0 < stored.preempted_at < runtime.time() - _LONGEST_LOOK and not stored.save:
-                stored.preempted_at = 0  # it was only a signal or a requeue that Slurm had not confirmed
-                stored.cause = RequeueCause.UNKNOWN
+                stored.forget_preemption()  # it was only a signal or a requeue that Slurm had not confirmed
 
         return self._documents.change_if_needed(record, update)
 

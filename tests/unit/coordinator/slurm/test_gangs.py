@@ -97,6 +97,13 @@ def test_a_save_before_a_step_could_join_its_servers_costs_the_resume(is_called,
     assert bool(requeued(record).resumable) is resumes
 
 
+def test_a_notice_that_ends_nothing_costs_no_later_resume():
+    record = with_gang()
+    gangs.note_missed_member(record, "3", 170)
+    record.forget_preemption()
+    assert requeued(record).resumable
+
+
 def test_a_changed_member_starts_all_anew_with_one_cause():
     record = requeued(with_gang())
     arrive(record, 0, "head")
