@@ -157,13 +157,14 @@ def peer_entries(first_addresses: Mapping[str, str]) -> _Entries:
 
 
 def range_entries(first_addresses: Mapping[str, str], ports: range) -> _Entries:
-    """Return the entries that lead these TCP ports of a first address to its tree, also if another tree has
-    that address now. The range is rounded outwards to whole blocks. Pure.
+    """Return the entries that lead these TCP ports of a first address to its tree, where another tree has
+    that address now. Any other is redirected as a whole. The range is rounded outwards to blocks. Pure.
     """
     blocks = range(ports.start - ports.start % BLOCK_PORTS, ports.stop, BLOCK_PORTS) if ports else ()
     return {
         (packed(first), block, CONNECT_BLOCK): packed(present)
         for present, first in first_addresses.items()
+        if first in first_addresses
         for block in blocks
     }
 

@@ -155,7 +155,9 @@ def test_rays_new_workers_are_reached_at_an_address_that_another_tree_has_now():
     with ExitStack() as stack:
         stack.callback(remembered.remove_ended)
         init, job = start(stack)
-        TreeAddresses(init).update(remembered.range_entries({"127.0.0.5": "127.0.0.6"}, ports))
+        shifted = {"127.0.0.5": "127.0.0.6", "127.0.0.6": A}
+        assert not remembered.range_entries({"127.0.0.6": A}, ports)
+        TreeAddresses(init).update(remembered.range_entries(shifted, ports))
         reached = [job("connect", "127.0.0.6", port) for port in (80, 10002, 19999, 29500)]
         assert reached == ["127.0.0.6", "127.0.0.5", "127.0.0.5", "127.0.0.6"]
         assert job("connect", "::ffff:127.0.0.6", 12000) == "::ffff:127.0.0.5"
