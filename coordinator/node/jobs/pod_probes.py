@@ -21,7 +21,7 @@ _READ_LOCK = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, _EXCUSED_BYTE, 1
 """A `struct flock`. It never waits, since nobody can get a write lock on a folder."""
 
 
-class ProbeExcuse:
+class ProbeOverride:
     """The lock for one operation. It does nothing for a tree that is in no wrapped pod."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.jobs import pod_refusals, slurm_refusals
-from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeExcuse
+from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeOverride
 from cw_snapshot.coordinator.node.mirror.ranks import detach_ranks, kept_detached
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.file_scope import footprint_scope, sees_only_local
@@ -117,7 +117,7 @@ class TakeParticipant(Participant):
         self.pause_limit = context.settings.pause_limit.total_seconds()
         self.report = TreeTakeReport(request.job)
         self._connections = TreeConnections()
-        self._probes = ProbeExcuse()
+        self._probes = ProbeOverride()
 
         # Set in OPEN.
         self._root_start = 0

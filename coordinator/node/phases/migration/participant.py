@@ -24,7 +24,7 @@ from typing import Any, Protocol, cast
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeExcuse
+from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeOverride
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.communicators import TreeCommunicators
 from cw_snapshot.coordinator.node.phases.migration.commit import (
@@ -117,7 +117,7 @@ class MigrationParticipant(Participant):
         self._store = context.store
         self._container: ContainerMigrationInfo = {}
         self._locks = ExitStack()
-        self._probes = ProbeExcuse()
+        self._probes = ProbeOverride()
         """It ends with this worker."""
         self._decisions = DecisionLog(context.settings.state_dir)
 

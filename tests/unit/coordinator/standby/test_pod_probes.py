@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeExcuse
+from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeOverride
 from cw_snapshot.coordinator.protocol.messages.records import RUN_LABEL
 from cw_snapshot.coordinator.records.jobs.standbys import process_key
 from cw_snapshot.snapshot.kernel import procfs
@@ -96,7 +96,7 @@ def test_a_pause_ends_a_probe_with_success_and_delays_a_new_one(root, server):
     hanging = start(root, 60, "http", server.server_port, "/hangs")
     eventually("it asks", lambda: server.headers)
     standby = process_key(hanging.pid, procfs.read_stat(hanging.pid).starttime)  # any process of that root
-    excuse = ProbeExcuse()
+    excuse = ProbeOverride()
     excuse.begin(SimpleNamespace(standby=standby, labels={RUN_LABEL: "run"}))
     assert hanging.wait(30) == 0
 

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeExcuse
+from cw_snapshot.coordinator.node.jobs.pod_probes import ProbeOverride
 from cw_snapshot.coordinator.protocol.messages.records import RUN_LABEL
 from cw_snapshot.coordinator.records.jobs.standbys import process_key
 from cw_snapshot.snapshot.kernel import procfs
@@ -230,7 +230,7 @@ def probe(wrapper, startup, command):
 def test_a_take_does_not_cut_short_the_time_for_a_jobs_start(pod, has_started):
     wrapper = start_for_probes(pod)
     assert probe(wrapper, 0, "true" if has_started else "false") == (not has_started)
-    excuse = ProbeExcuse()
+    excuse = ProbeOverride()
     key = process_key(int(wrapper), procfs.read_stat(int(wrapper)).starttime)
     excuse.begin(SimpleNamespace(standby=key, labels={RUN_LABEL: "run"}))
     assert probe(wrapper, 0, "false") == 0
