@@ -14,7 +14,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -28,7 +27,7 @@ import numpy as np
 
 from benchmarks.report import Report, Row, options_of
 from benchmarks.scale.take_pages import TENSOR_BYTES, Memory, tensors
-from benchmarks.weights import enter
+from benchmarks.shaped_link import inside, store_behind_link
 from cw_snapshot._system.destinations import Destination, spans_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.request_limits import request_limits
@@ -50,10 +49,9 @@ from cw_snapshot.storage.write.stream_writer import WriterSizes
 from cw_snapshot.storage.write.writer import TreeWriter
 from tests.support.s3 import servers
 
-SPACES = STORE, NODE = [f"cwbench{os.getpid()}-{name}" for name in ("store", "node")]
+NODE = f"cwbench{os.getpid()}-node"
 GOAL = 0.9
-ADDRESSES = {STORE: "10.0.9.1", NODE: "10.0.9.2"}
-ROUND_TRIP_MS = 25
+ADDRESSES = ("10.0.9.1", "10.0.9.2")
 MTU = 4400
 """Large enough that the relay has room for the packets in flight, and small enough for three in a window."""
 PEER, PEER_THREADS = "plain parallel client", 160
@@ -89,26 +87,11 @@ def fix_tcp_window(nbytes: int) -> None:
 def store_behind(link: ShapedLink) -> Iterator[servers.Server]:
     """An empty S3 server, with this thread and its new threads at the other end of the link."""
     with ExitStack() as made:
-        folder = Path(made.enter_context(tempfile.TemporaryDirectory()))
-        subprocess.run(
-            ["cc", "-O2", "-o", folder / "relay", Path(__file__).with_name("delay_relay.c")], check=True
-        )
-        made.callback(namespaces.delete, SPACES)
-        namespaces.batch(f"netns add {name}" for name in SPACES)
-        enter(STORE)
-        command = [str(folder / "relay"), "near", "far", str(ROUND_TRIP_MS * 500)]
-        relay = made.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-        made.callback(relay.kill)
-        assert relay.stdout is not None and relay.stdout.readline()
-        namespaces.batch(["link set lo up", f"link set far netns {NODE}"], namespace=STORE)
-        for space, nic, other in (STORE, "near", NODE), (NODE, "far", STORE):
-            up = [f"address add {ADDRESSES[space]} dev {nic}", f"link set {nic} mtu {MTU} up"]
-            namespaces.batch([*up, f"route add {ADDRESSES[other]} dev {nic} quickack 1"], namespace=space)
-            if link.megabits:
-                limit = f"qdisc replace dev {nic} root tbf rate {link.megabits}mbit burst 512kb latency 100ms"
-                namespaces.run([*namespaces.command_prefix(space), "tc", *limit.split()])
-        server = made.enter_context(servers.running(servers.seaweedfs(folder / "s3", ADDRESSES[STORE])))
-        enter(NODE)
+        made.callback(namespaces.delete, [NODE])
+        namespaces.ip("netns", "add", NODE)
+        node = Path("/run/netns", NODE)
+        server = made.enter_context(store_behind_link(node, ADDRESSES, link.megabits, MTU))
+        made.enter_context(inside(node))
         if link.tcp_window:
             fix_tcp_window(link.tcp_window)
         yield server
