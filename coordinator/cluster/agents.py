@@ -2,7 +2,7 @@
 
 Each `*_call` method of `AgentClient` only prepares a call, so that many can be made together (`calls/`). The
 method without that suffix makes the call and waits for it. In a large cluster, calls go through relays:
-agents that forward them to a group of other nodes (docs/internals/relays.md).
+agents that forward them to a group of other nodes (docs/internals/agents.md#relays).
 """
 
 from __future__ import annotations

@@ -141,7 +141,8 @@ class Settings:
     uploads: int | None = None
     """1 to 1024: the most uploads that a take or copy has in flight for each tree, and the most downloads of
     a restore. An upload needs a pack's size of `limit_memory`, and a download 8 to 40 MiB. If the command has
-    no value, each agent's applies. See docs/internals/requests.md. Default: follows the link.
+    no value, each agent's applies. See docs/internals/page-workers.md#requests-in-flight.
+    Default: follows the link.
     """
     page_worker_size: int | None = None
     """A process or GPU with this much memory is stored and restored by a worker process of its own; 0 for

@@ -3,7 +3,7 @@
 The source listens on each of its interfaces, and the destination opens connections to all that it reaches.
 One is kept for control messages, which must not wait behind pages. Each of the others, a *lane*, has a thread
 at both ends. Reading, encrypting, sending and writing pages are one native call each for a whole batch,
-without the GIL. docs/internals/page-link.md has the format.
+without the GIL. docs/internals/migrating-a-tree.md#the-link-for-pages has the format.
 
 The source listens only until the destination has connected. A free lane takes the next batch, and the
 processes' batches alternate, so all ranks are read and written at once. `page_lanes.py` has a lane's work.

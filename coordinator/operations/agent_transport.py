@@ -4,7 +4,7 @@ through a relay, and one queue that collects the messages from all of them.
 Each stream starts with a `Begin`, which holds the participant's request. The coordinator then sends a command
 for each phase, and the participant answers with a *vote*: yes with its result, or no with its error.
 
-A *relay* is an agent that carries the streams of many nodes of a large job (docs/internals/relays.md). All
+A *relay* is an agent that carries the streams of many nodes of a large job (docs/internals/agents.md). All
 streams are served in the event loop's thread. The caller's thread reads `inbox`.
 """
 

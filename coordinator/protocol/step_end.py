@@ -1,4 +1,4 @@
-"""Find the end of a training step at which all ranks stand (docs/internals/between-steps.md). No I/O.
+"""Find the end of a training step at which all ranks stand (docs/internals/nccl.md). No I/O.
 
 Each rank stops at the next end of a training step, and then *stands* there. Its NCCL calls are not held back.
 But another rank may already have begun the following step, and would wait for it forever. So a standing rank

@@ -243,7 +243,7 @@ def check_lock_path(lock: Path) -> Path:
 def _wait_for_check(lock: Path) -> None:
     """Wait until no check of the job is under way. The caller has just taken the job's `lock`.
 
-    A check examines a running job for what would make a take fail (docs/internals/job-checks.md). It has a
+    A check examines a running job for what would make a take fail (docs/internals/hazards.md). It has a
     lock file of its own, and gives up as soon as it sees the job's lock held. If the check hangs, this
     function returns after about two seconds anyway.
     """

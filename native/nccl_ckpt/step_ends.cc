@@ -1,4 +1,4 @@
-// Holds a training's thread at the end of a step, so that a take can cut there (docs/internals/between-steps.md).
+// Holds a training's thread at the end of a step, so that a take can cut there (docs/internals/nccl.md).
 // The hook in the job's Python calls both functions. They wait without Python's lock, under the take's lease.
 #include "control.h"
 #include "gate.h"

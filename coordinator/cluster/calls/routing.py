@@ -1,7 +1,7 @@
 """Makes a round of calls: many calls to agents at once.
 
 Each call goes through its node's relay, an agent that forwards calls to a group of nodes, or else directly
-(docs/internals/relays.md).
+(docs/internals/agents.md#relays).
 """
 
 from __future__ import annotations

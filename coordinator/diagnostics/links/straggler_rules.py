@@ -1,4 +1,4 @@
-"""Find the rank, node or link that all others wait for. See docs/internals/stragglers.md.
+"""Find the rank, node or link that all others wait for. See docs/internals/probes.md#slow-ranks-and-links.
 
 A slow rank reaches each NCCL collective last, so it spends the least time inside collectives. A mark is a
 rank's sample of that time, taken before a collective.

@@ -1,5 +1,5 @@
 """A node's part of `cw-snapshot network test`, which measures the rate between nodes' NICs
-(docs/internals/stragglers.md).
+(docs/internals/probes.md#slow-ranks-and-links).
 
 The receiver connects to the sender, proves that it knows the test's random key, and times what arrives by its
 own clock.

@@ -38,7 +38,7 @@ def of_processes(root: int, seconds: float) -> WaitsAnswer:
     """Return how long each process below `root` has waited in NCCL during the last `seconds`, for those that
     use our profiler or net plugin.
 
-    If one of them gives no valid reply, the result holds only the reason (docs/internals/stragglers.md).
+    If one of them gives no valid reply, the result holds only the reason (docs/internals/probes.md).
     """
     return of_pids([member.pid for member in tree.find(root).members], seconds)
 

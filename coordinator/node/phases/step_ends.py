@@ -1,5 +1,5 @@
 """Brings one tree's ranks to the end of a training step, and has them free torch's cached GPU memory there,
-so that a take copies less (docs/internals/between-steps.md).
+so that a take copies less (docs/internals/nccl.md#cutting-between-steps).
 
 A rank *stands* while it waits at the end of a step. The *cut* is the point at which the take pauses the job.
 `seek` runs before the search for a quiesce point, and `trim` once the ranks are *armed*: held at that point.

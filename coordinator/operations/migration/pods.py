@@ -1,4 +1,4 @@
-"""Migrates the ranks of pods into new pods that their Job makes. See docs/internals/pods.md.
+"""Migrates the ranks of pods into new pods that their Job makes. See docs/internals/migration.md.
 
 The source nodes are tainted, and each migrating pod is released from its Kubernetes Job, which then makes a
 new pod on another node. The taints and the released pods are marked with the job's id.

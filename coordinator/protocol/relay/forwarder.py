@@ -3,7 +3,7 @@
 The coordinator has one gRPC stream to the relay, `Forward`, and gives each call in it a *number*. A call is
 either unary, or an `Operate` stream, which carries one participant's whole operation. On that stream a node
 sends its *vote* (yes or no) after each phase, progress, and questions. `_Forwarder` makes the calls, and
-`_AnswerBatcher` collects what comes back. See docs/internals/relays.md.
+`_AnswerBatcher` collects what comes back. See docs/internals/agents.md#relays.
 
 Invariants: a relay decides nothing, and changes no message. It keeps the order within each stream. When it
 loses its coordinator, it cancels all calls, so that the nodes act as if they had lost it themselves.

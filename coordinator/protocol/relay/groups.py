@@ -1,7 +1,7 @@
 """Which agent relays for which nodes. Use it on the event loop.
 
 A *relay* is an agent that makes the coordinator's calls to a group of nodes, so that the coordinator need not
-call thousands itself (docs/internals/relays.md). A *link* is the coordinator's connection to a relay.
+call thousands itself (docs/internals/agents.md#relays). A *link* is the coordinator's connection to a relay.
 
 N nodes are divided into groups of about the square root of N. A group's relay is the first of its members
 that are being called. A process keeps its groups, so that all its rounds of calls use the same links. A link

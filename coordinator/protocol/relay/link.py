@@ -1,6 +1,6 @@
 """The coordinator's connection to one relay. Use it on the event loop.
 
-A *relay* is an agent that calls other agents for us (docs/internals/relays.md). The link is one gRPC stream,
+A *relay* is an agent that calls other agents for us (docs/internals/agents.md). The link is one gRPC stream,
 `Forward`, with batches in both directions. It carries many calls, each under a *number*: unary ones
 (`call_all`), and `Operate` streams, each of which is one participant's whole operation (`operate`).
 

@@ -1,4 +1,4 @@
-"""The findings of the checks of a running tree (docs/internals/job-checks.md): keeping them beside its exit
+"""The findings of the checks of a running tree (docs/internals/hazards.md): keeping them beside its exit
 status, and sending them to other machines.
 
 A running tree is checked repeatedly for what would make a take fail. `findings.json` has the findings to show

@@ -1,5 +1,5 @@
 """Has a Job make a second pod of one index, by tainting the first pod's node and taking that pod out of the
-Job; and undoes both. See docs/internals/pods.md.
+Job; and undoes both. See docs/internals/migration.md#migrating-pods.
 
 A migration needs that second pod as its destination. "Job" is Kubernetes' object, and "job" is ours.
 

@@ -1,5 +1,5 @@
 /* The shadow journal: a write-ahead record of the shadow maker's changes to each task, so that every task can
- * be repaired after a crash (docs/internals/shadow-journal.md).
+ * be repaired after a crash (docs/internals/guard.md#the-shadow-journal).
  *
  * The file is mapped MAP_SHARED by the owner process, which fills in the pids, and
  * by the plugin inside criu, which fills in the rest. Little-endian; it never leaves its machine.

@@ -5,7 +5,7 @@
  * an SVE loop, such as glibc's memcpy, would compute garbage after a take and after a restore.
  *
  * So we save them when criu first looks at a thread, and load them when criu, or the guard in its place, lets
- * go of it. They are stored among criu's images as sve-TID.img (docs/internals/shadow-journal.md). Inside
+ * go of it. They are stored among criu's images as sve-TID.img (docs/internals/guard.md#the-shadow-journal). Inside
  * criu, CW_IMAGES is a descriptor of that folder.
  */
 #ifndef CW_SVE_H

@@ -1,4 +1,4 @@
-/* The page mask: keeps private memory out of criu's images (docs/internals/page-mask.md). */
+/* The page mask: keeps private memory out of criu's images (docs/internals/take-and-restore.md). */
 #ifndef CW_MASK_H
 #define CW_MASK_H
 

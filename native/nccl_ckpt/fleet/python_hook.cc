@@ -1,4 +1,4 @@
-// Brings the hook that ends steps into the Python processes of a fleet's job (docs/internals/between-steps.md).
+// Brings the hook that ends steps into the Python processes of a fleet's job (docs/internals/nccl.md).
 //
 // The job's own PYTHONPATH must stay as it is: in `PYTHONPATH=$PYTHONPATH:DIR`, an empty one stands for the working
 // folder. So the hook is added only here, before Python reads the variable, and takes itself out again.

@@ -1,4 +1,4 @@
-// The NCCL profiler plugin (docs/internals/stragglers.md). Events allocate nothing and make no system call.
+// The NCCL profiler plugin (docs/internals/probes.md). Events allocate nothing and make no system call.
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>

@@ -1,5 +1,5 @@
 """Records the files of /proc and /sys that a job holds, and finds their counterparts on the node of a
 restore.
 
-Start at `rules.py`. docs/internals/kernel-files.md has the reasons.
+Start at `rules.py`. docs/internals/descriptors.md#files-of-proc-and-sys has the reasons.
 """

@@ -23,7 +23,7 @@ class NcclCommunicator(TypedDict):
 
 
 class NcclSteps(TypedDict):
-    """The training steps that a rank has ended, for a take between two (docs/internals/between-steps.md)."""
+    """The training steps that a rank has ended, for a take between two (docs/internals/nccl.md)."""
 
     number: _UInt64
     longest_ms: _UInt64

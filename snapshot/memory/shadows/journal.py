@@ -2,7 +2,7 @@
 
 The file has a header, and an entry for each process.
 
-The C side is native/criu_cow/base/journal.h, and docs/internals/shadow-journal.md has the format.
+The C side is native/criu_cow/base/journal.h, and docs/internals/guard.md#the-shadow-journal has the format.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """Builds the index of running jobs from their records: in a state directory without one, and after an
-operator has asked for that. See docs/internals/job-index.md.
+operator has asked for that. See docs/internals/job-records.md#a-nodes-index-of-running-jobs.
 """
 
 from __future__ import annotations

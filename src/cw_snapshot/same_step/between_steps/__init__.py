@@ -1,1 +1,1 @@
-"""The hook that lets a take cut between two steps of a torch job (docs/internals/between-steps.md)."""
+"""The hook that lets a take cut between two steps of a torch job (docs/internals/nccl.md)."""

@@ -1,4 +1,4 @@
-"""Tells our NCCL library, libcwnccl.so, where a training's steps end (docs/internals/between-steps.md).
+"""Tells our NCCL library, libcwnccl.so, where a training's steps end (docs/internals/nccl.md).
 
 If a take has asked for it, the library holds the training thread there, when the step's activations are
 freed. The library may then ask for a trim: torch's unused GPU memory is released or zeroed, so that the
