@@ -1,6 +1,6 @@
 """What the README's numbers come from. Each module runs as `python -m benchmarks.NAME`.
 
-Every benchmark compares with a peer in the same run, the two taking turns, and states medians; see
+A benchmark with a peer measures it in the same run, the two taking turns, and states medians; see
 docs/reference/benchmarks.md.
 """
 

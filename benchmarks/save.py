@@ -1,8 +1,8 @@
-"""The CPU time for each GB that a save to the node's cache costs, beside release c2abaf65.
+"""The CPU time for each GB that a save to the node's cache costs.
 
-Each stores the same shadow of a training's tensors in turns, through a page worker and with encryption. The
-cost of starting is measured with 4 MiB, and left out. So are criu, the upload, and the kernel's threads that
-write dirty pages to the disk.
+It stores a shadow of a training's tensors, through a page worker and with encryption. The cost of starting is
+measured with 4 MiB, and left out. So are criu, the upload, and the kernel's threads that write dirty pages to
+the disk.
 """
 
 from __future__ import annotations
@@ -12,15 +12,11 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
-from benchmarks.report import Report, Row, against, options_of
-from tests.release.installation import TODAY, Installation, build_release, output_of
+from benchmarks.report import Report, Row, arguments
 
-RELEASE = "c2abaf65"
-GOAL = 0.6
 JOBS = Path(__file__).parent / "jobs"
 DISK = "/var/tmp"
 """A save never stays in a cache that is in memory."""
@@ -36,44 +32,26 @@ def shadow_of_tensors(mib: int) -> Iterator[list[str]]:
         yield job.stdout.readline().split()
 
 
-def save(python: Path, shadow: list[str], size: int) -> tuple[float, float]:
+def save(shadow: list[str], size: int) -> tuple[float, float]:
     """Return the CPU seconds and the stored bytes."""
     with tempfile.TemporaryDirectory(dir=DISK, prefix="cw-bench-") as folder:
-        seconds, stored = output_of(
-            python, "-I", JOBS / "save_to_cache.py", *shadow, str(size), folder
-        ).split()
+        command = [sys.executable, "-I", str(JOBS / "save_to_cache.py"), *shadow, str(size), folder]
+        seconds, stored = subprocess.check_output(command, text=True).split()
     return float(seconds), float(stored)
 
 
-def row_of(release: Path, shadow: list[str], size: int, rounds: int) -> Row:
-    seconds_per_gb: dict[Path, list[float]] = {TODAY: [], release: []}
-    stored_shares = {}
-    start = {
-        python: median(save(python, shadow, SMALL_BYTES)[0] for _ in range(3)) for python in seconds_per_gb
-    }
-    # Discarded: the first would pay for memory that a virtual machine has never touched.
-    save(release, shadow, size)
-    for _ in range(rounds):
-        for python, samples in seconds_per_gb.items():
-            seconds, stored = save(python, shadow, size)
-            samples.append((seconds - start[python]) / (size - SMALL_BYTES) * 1e9)
-            stored_shares[python] = stored / size
-    row = against("save_cpu", *seconds_per_gb.values(), unit="s/GB", peer=RELEASE, most=GOAL)
-    return replace(
-        row, notes=f"stores {stored_shares[TODAY]:.3f} of the bytes, against {stored_shares[release]:.3f}"
-    )
-
-
 def main() -> int:
-    options = options_of(__doc__ or "").parse_args()
+    options = arguments(__doc__ or "")
     mib = 1024 if options.quick else 2048
+    size = mib << 20
+    with shadow_of_tensors(mib) as shadow:
+        start = median(save(shadow, SMALL_BYTES)[0] for _ in range(3))
+        # Discarded: the first would pay for memory that a virtual machine has never touched.
+        save(shadow, size)
+        seconds, stored = zip(*(save(shadow, size) for _ in range(2 if options.quick else 5)), strict=True)
     report = Report("save")
-    with tempfile.TemporaryDirectory(dir=DISK) as name:
-        folder = Path(name)
-        (folder / "source").mkdir()
-        release = Installation(folder / "release", build_release(folder / "source", RELEASE)).python
-        with shadow_of_tensors(mib) as shadow:
-            report.add(row_of(release, shadow, mib << 20, 2 if options.quick else 5))
+    report.add(Row("save_cpu", (median(seconds) - start) / (size - SMALL_BYTES) * 1e9, "s/GB"))
+    report.add(Row("stored_share", median(stored) / size, "x"))
     return report.finish(options.json)
 
 

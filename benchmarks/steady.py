@@ -1,4 +1,6 @@
-"""How much of its step rate a training keeps while it is taken again and again."""
+"""How much of its step rate a training keeps while it is taken again and again, and how fast a job on huge
+pages is after a take, beside a twin that is never taken.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +10,15 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.pause import engine
-from benchmarks.report import Report, Row, arguments
+from benchmarks.report import Report, Row, against, arguments
 from tests.support.engine import Engine, eventually, losses
 
 INTERVAL_SECONDS = 30.0
 GOAL = 0.90
+TWIN_GOAL = 1.05
+AFTER_SECONDS = 30
+WINDOW_SECONDS = 5
+JOBS = Path(__file__).parent / "jobs"
 
 
 def steps_in(out: Path, seconds: float) -> float:
@@ -30,6 +36,20 @@ def steps_with_take(e: Engine, out: Path, interval: float) -> float:
     if left > 0:
         time.sleep(left)
     return (len(losses(out)[0]) - before) / (time.monotonic() - begin)
+
+
+def step_times() -> list[float]:
+    """Return the CPU ms of a step with random access half a minute after a take, and those of the twin."""
+    names = ("job", "twin")
+    with engine() as e:
+        for name in names:
+            e.job(name, [sys.executable, JOBS / "random_access.py"])
+            e.wait_lines(name, 20)
+        e.take("job")
+        begin = time.monotonic() + AFTER_SECONDS
+        time.sleep(AFTER_SECONDS + WINDOW_SECONDS)
+        steps = ([map(float, line.split()) for line in e.log(name)] for name in names)
+        return [median(seconds * 1e3 for end, seconds in lines if end > begin) for lines in steps]
 
 
 def main() -> int:
@@ -61,6 +81,8 @@ def main() -> int:
             f"{takes} takes",
         )
     )
+    ours, twins = zip(*(step_times() for _ in range(1 if options.quick else 3)), strict=True)
+    report.add(against("random_access_step", ours, twins, unit="ms", peer="its twin", most=TWIN_GOAL))
     return report.finish(options.json)
 
 

@@ -1,7 +1,6 @@
 """save_to_cache.py PID ADDRESS BYTES FOLDER: store that memory in a new cache in FOLDER, as a take does.
 
-It runs under any release that has page workers, and uploads nothing. It prints the CPU seconds of itself and
-its worker, and the stored bytes.
+It uploads nothing. It prints the CPU seconds of itself and its worker, and the stored bytes.
 """
 
 import resource
