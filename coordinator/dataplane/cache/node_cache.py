@@ -65,7 +65,7 @@ _FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 class CacheFullError(CwError):
     """The cache is full: it needs more than its {limit} MiB.
 
-    Fix: raise `cache_size`; docs/reference/recovery.md says how much a job needs.
+    Fix: raise `cache_size`; docs/guides/failures.md says how much a job needs.
     """
 
     code = "cache-full"
