@@ -98,7 +98,7 @@ def replace_tasks(patience: int) -> None:
             "coordinator.slurm.node.service:serve_tasks": _report_steps,
             "coordinator.slurm.node.tasks:_local_daemons": _local_daemons,
             "coordinator.slurm.node.tasks:_describe": _describe,
-            "coordinator.slurm.node.tasks:_root_of": lambda task: find(task["pid"]).root.pid,
+            "coordinator.slurm.node.tasks:root_of": lambda task: find(task["pid"]).root.pid,
             "coordinator.slurm.node.containers:has_writable_image": returning(False),
             "snapshot.files.temporary.locations:environment_of": returning({}),
             "snapshot.kernel.procfs:ns_pid": lambda pid: pid,
