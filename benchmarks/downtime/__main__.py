@@ -67,9 +67,15 @@ def main() -> int:
     parser.add_argument("--scheduler", choices=SCHEDULERS, action="append", help="by default both")
     parser.add_argument("--training", choices=[known.name for known in TRAININGS], action="append")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--cache-size", help="of each node; 0 for no caches")
+    parser.add_argument("--start-seconds", type=float, default=0, help="that pass before the training starts")
     options = parser.parse_args()
     names = options.training or [known.name for known in TRAININGS[: 1 if options.quick else None]]
-    trainings = [training for training in TRAININGS if training.name in names]
+    trainings = [
+        training._replace(start_seconds=options.start_seconds)
+        for training in TRAININGS
+        if training.name in names
+    ]
     rounds = 1 if options.quick else options.rounds
     os.environ.update(AWS)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -77,7 +83,9 @@ def main() -> int:
         _compile_imports(training)
     report = Report("downtime")
     for name in options.scheduler or SCHEDULERS:
-        with import_module(f"benchmarks.downtime.{name}").cluster() as scheduler:
+        with import_module(f"benchmarks.downtime.{name}").cluster(
+            *filter(None, [options.cache_size])
+        ) as scheduler:
             for training in trainings:
                 measure(report, f"{name}, {training.name}", scheduler, training, rounds)
     return report.finish(options.json)

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Iterable
-from datetime import datetime
 from pathlib import Path
 
 from benchmarks.downtime.spans import Span
-from cw_snapshot.coordinator.records.operation_records import is_node_part, operations_by_age, read_record
+from cw_snapshot.coordinator.records.operation_records import (
+    RECORD,
+    is_node_part,
+    operations_by_age,
+    read_record,
+)
 from tests.support.engine import eventually
 
 
@@ -19,14 +24,17 @@ def add_operation(span: Span, kind: str, state_dirs: Iterable[Path]) -> Span:
 
     def times() -> list[tuple[float, float]]:
         operations = (folder for state in folders for folder in operations_by_age(state))
-        records = (read_record(folder) for folder in operations if not is_node_part(folder.name))
-        succeeded = (record for record in records if (record["kind"], record["outcome"]) == (kind, "ok"))
-        pairs = ((_instant(record["begun"]), _instant(record["ended"] or "")) for record in succeeded)
-        return [pair for pair in pairs if pair[1] > span.ends_at]
+        records = ((folder, read_record(folder)) for folder in operations if not is_node_part(folder.name))
+        succeeded = (
+            folder for folder, record in records if (record["kind"], record["outcome"]) == (kind, "ok")
+        )
+        # The record's own times are in whole seconds.
+        ends = ((folder, (folder / RECORD).stat().st_mtime) for folder in succeeded)
+        return [(_birth(folder), ended) for folder, ended in ends if ended > span.ends_at]
 
     begun, ended = min(eventually(f"a {kind} has succeeded", times, 120, 0.25))
     return span.until(begun, f"before the {kind}", "ours").until(ended, kind, "engine")
 
 
-def _instant(text: str) -> float:
-    return datetime.fromisoformat(text).timestamp()
+def _birth(folder: Path) -> float:
+    return float(subprocess.check_output(["stat", "--format=%.3W", folder]))

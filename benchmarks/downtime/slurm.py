@@ -26,6 +26,7 @@ _BATCH_SCRIPT = """
 echo "event 0 script $EPOCHREALTIME 0"
 export WORLD_SIZE=$SLURM_NTASKS MASTER_ADDR=$SLURMD_NODENAME MASTER_PORT=29500 GLOO_SOCKET_IFNAME=eth0
 export {variables}
+sleep {start_seconds}
 srun sh -c 'RANK=$SLURM_PROCID exec {python} interrupted.py {arguments}'
 """
 
@@ -46,6 +47,7 @@ class SlurmRounds:
         script = _BATCH_SCRIPT.format(
             variables=" ".join(f"{name}='{value}'" for name, value in AWS.items()),
             python=site.python,
+            start_seconds=training.start_seconds,
             arguments=f"{training.name} {store}",
         )
         job = site.submit(script, f"--nodes={training.ranks}", "--ntasks-per-node=1", "--mem=6G")
@@ -56,6 +58,8 @@ class SlurmRounds:
         notice = Span(time.time())
         urgent = site.preempt(self._first_node(job))
         self._add_leaving(notice, job, urgent, training, events, is_protected)
+        if is_protected:  # Slurm keeps a requeued job waiting for two minutes, which are enough for that
+            site.wait("the save is durable", lambda: self._repository.list_snapshots(step))
         site.restart(job)
         restart = Span(self._allocated_at(job, notice.ends_at))
         self._add_return(restart, job, training, events, is_protected)
@@ -63,7 +67,6 @@ class SlurmRounds:
 
         events.wait(time.time(), "step", 3 * training.ranks)
         if is_protected:
-            site.wait("the save is durable", lambda: self._repository.list_snapshots(step))
             site.take(f"{job}.0")
         dead_node = self._first_node(job)
         death = Span(time.time())
@@ -100,7 +103,9 @@ class SlurmRounds:
         begun = span.ends_at
         free_at = self._allocated_at(urgent, begun)
         if is_protected:
-            span.until(self._logged("slurmd-*.log", rf"STEP {job}\.0 .*CANCELLED", begun), "signal", "scheduler")
+            span.until(
+                self._logged("slurmd-*.log", rf"STEP {job}\.0 .*CANCELLED", begun), "signal", "scheduler"
+            )
             add_operation(span, "take", self._state_dirs)
             span.until(self._logged("slurmctld.log", f"JobId={job}", span.ends_at), "requeue", "ours")
         else:
@@ -117,15 +122,16 @@ class SlurmRounds:
         events.wait(begun, "step")
         span.until(self._logged("slurmd-*.log", f"Launching batch job {job} ", begun), "prolog", "scheduler")
         span.until(events.wait(begun, "script").at, "script's start", "ours")
+        span.until(span.ends_at + training.start_seconds, "script", "job")
         tasks_at = self._logged("slurmd-*.log", rf"launch task StepId={job}\.0 ", begun, training.ranks)
         add_operation(span.until(tasks_at, "srun", "scheduler"), "restore", self._state_dirs)
         events.add_resumed_step(span, begun)
 
 
 @contextmanager
-def cluster() -> Iterator[SlurmRounds]:
+def cluster(cache_size: str = CACHE_SIZE) -> Iterator[SlurmRounds]:
     # With its step manager, Slurm kills a job that returns to a node within 70 s.
-    with slurm_site(3, step_manager=False, CW_SNAPSHOT_CACHE_SIZE=CACHE_SIZE, **AWS) as site:
+    with slurm_site(3, step_manager=False, CW_SNAPSHOT_CACHE_SIZE=cache_size, **AWS) as site:
         plan = site.lab.plan
         switch = Path("/run/netns", plan.switch)
         router = plan.etcd_addresses["etcd1"]  # the site has its etcd elsewhere

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple, Protocol
 SCRIPT = Path(__file__).parents[1] / "jobs/interrupted.py"
 MEGABITS = 1000
 CACHE_SIZE = "8G"
-_LONGEST_WAIT = 300
+_LONGEST_WAIT = 120
 
 Share = Literal["scheduler", "ours", "engine", "job"]
 """Whose time a phase is. `engine` is the take or the restore, and `ours` all else of cw-snapshot."""
@@ -23,6 +23,8 @@ class Training(NamedTuple):
     """The script's MODEL."""
     ranks: int
     """Each has its own node."""
+    start_seconds: float = 0
+    """For so long each start waits before the script runs, as for modules or an image."""
 
 
 TRAININGS = (Training("small", 2), Training("large", 2), Training("fsdp", 2), Training("trainer", 1))
@@ -103,7 +105,8 @@ class JobEvents:
     def add_own_start(self, span: Span, training: Training) -> Span:
         """Add the phases of a job that starts again from its checkpoint, up to its first step."""
         begun = span.ends_at
-        span.until(self.wait(begun, "started", training.ranks).at, "launch", "scheduler")
+        started = self.wait(begun, "started", training.ranks)
+        span.until(begun + training.start_seconds, "script", "job").until(started.at, "launch", "scheduler")
         ready = self.wait(begun, "ready", training.ranks)
         assert ready.step, "the job has not found its checkpoint"
         span.until(ready.at, "imports and checkpoint", "job")
