@@ -32,7 +32,7 @@ from cw_snapshot.coordinator.host.caller_context import RequesterJson
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.logs.operation_id import set_thread_operation
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
-from cw_snapshot.coordinator.node import topics
+from cw_snapshot.coordinator.node import programs, topics
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
 from cw_snapshot.coordinator.node.jobs.logs import read_log
 from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectTables
@@ -43,6 +43,7 @@ from cw_snapshot.coordinator.node.leftover_helpers import AGENT_VERSION
 from cw_snapshot.coordinator.node.mirror.folders import memory_folder
 from cw_snapshot.coordinator.node.monitoring import nic_maintenance, nic_usage
 from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
+from cw_snapshot.coordinator.node.prefetch.answers import remove_leftovers
 from cw_snapshot.coordinator.node.quotas.calls import CallLimiter
 from cw_snapshot.coordinator.node.quotas.running_jobs import check_job_limit
 from cw_snapshot.coordinator.node.serving.datagrams import DatagramServer
@@ -141,6 +142,7 @@ class Agent:
             if _INHERITED_SETTINGS.search(name)
         }
         self.workers = WorkerLauncher(_WORKER, node, environment)
+        programs.start_with(self.workers)
         self.calls = CallLimiter()
         self._under_way: list[wire.Begin] = []
         """The coordinator's first message (`Begin`) of each operation that is running on this node."""
@@ -174,6 +176,7 @@ class Agent:
         self._host = host.strip("[]")
         self._redirects.agent_port = int(port)
         self._redirects.exempt_agent_port()
+        remove_leftovers(self._node, self._settings)
         if self._settings.cache_size:
             from cw_snapshot.coordinator.node import cache_service
 

@@ -21,6 +21,8 @@ from cw_snapshot.snapshot.kernel import procfs
 AGENT_VERSION = "CW_AGENT_VERSION"
 """The environment variable in which an agent's helpers inherit its version."""
 _HELPER = re.compile(rb"[^\0]+\0-I\0-m\0cw_snapshot\.coordinator\.[a-z.]+\.(saver|restorer|attendant)\0")
+_FORKED_HELPER = re.compile(r"cw-(saver|restorer|attendant)\n")
+"""The names of those that the spawner has started (`programs.py`)."""
 _log = logging.getLogger(__name__)
 
 
@@ -41,7 +43,10 @@ def end_helpers_of_other_versions(state_dir: Path) -> None:
 def _is_helper_of_other_version(pid: int, state_dir: Path) -> bool:
     folder = procfs.PROC / str(pid)
     # Reading a command line waits for the process's memory, so other users' processes are left unread.
-    if folder.stat().st_uid != 0 or not _HELPER.match((folder / "cmdline").read_bytes()):
+    if folder.stat().st_uid != 0:
+        return False
+    is_forked = _FORKED_HELPER.fullmatch((folder / "comm").read_text(errors="replace"))
+    if not (is_forked or _HELPER.match((folder / "cmdline").read_bytes())):
         return False
     environment = environment_of(pid)
     is_of_this_node = environment.get("CW_SNAPSHOT_STATE_DIR") == str(state_dir)

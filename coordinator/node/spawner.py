@@ -13,9 +13,10 @@ Workers depend on neither the spawner nor the agent. multiprocessing's fork serv
 for that of its children, and would serve old code after an upgrade.
 
 The spawner has imported every operation's code and the bundled criu's messages. It has boto3 too, if the
-agent's `repository` or an earlier operation's is in S3. It exits with its agent, and when a file that it has
-imported changes. Every 30 s an agent without an operation replaces a spawner that is dead or out of date. An
-operation that comes sooner waits for the new one.
+agent's `repository` or an earlier operation's is in S3, and the programs that a scheduler's jobs need
+(`programs.py`). It exits with its agent, and when a file that it has imported changes. Every 30 s an agent
+without an operation replaces a spawner that is dead or out of date. An operation that comes sooner waits for
+the new one.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ class WorkerLauncher:
         self._needs: set[str] = set()
         """The modules that any worker has needed. A new spawner imports them ahead."""
         self._closed = threading.Event()
+        self._check_is_due = threading.Event()
 
     def keep_ready(
         self, needs: Iterable[str], is_busy: Callable[[], bool], *, after: timedelta, every: timedelta
@@ -99,14 +101,22 @@ class WorkerLauncher:
         self._needs.update(needs)
 
         def check() -> None:
-            delay = after
-            while not self._closed.wait(delay.total_seconds()):
-                delay = every
+            self._closed.wait(after.total_seconds())
+            while not self._closed.is_set():
+                self._check_is_due.clear()
                 with suppress(OSError), self._lock:  # the next operation tries again, and reports
                     if not (is_busy() or self._closed.is_set()):
                         self._request(None)
+                self._check_is_due.wait(every.total_seconds())
 
         threading.Thread(target=check, name="spawner-check", daemon=True).start()
+
+    def import_ahead(self, needs: Iterable[str]) -> None:
+        """Add to the `needs` of :meth:`keep_ready`, without waiting for their import."""
+        new_needs = set(needs) - self._needs
+        if new_needs:
+            self._needs |= new_needs
+            self._check_is_due.set()
 
     def start(self, connection: socket.socket, needs: Iterable[str] = ()) -> ForkedWorker | HelperProcess:
         """Start a worker process, which inherits the socket `connection` to talk to the agent.
@@ -128,6 +138,7 @@ class WorkerLauncher:
         run on.
         """
         self._closed.set()
+        self._check_is_due.set()
         self._dismiss()
 
     def _dismiss(self) -> None:
@@ -219,7 +230,7 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
     :param modules: to import ahead. Importing must start no thread, and keep no pid, time or random number.
     """
     _, node, fd, started = arguments
-    comm = _rename(COMM)
+    comm = rename_process(COMM)
     loaded_modules = _LoadedModules(int(started))
     with socket.socket(fileno=int(fd)) as requests:
         forked = _fork_on_request(requests, loaded_modules) if loaded_modules.load(modules) else None
@@ -228,7 +239,7 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
 
     # Only a worker gets here.
     connection, ticket = forked
-    _rename(comm)
+    rename_process(comm)
     _write_ticket(ticket, f"pid {os.getpid()}")
     status = 1
     try:
@@ -286,7 +297,7 @@ def _fork_on_request(requests: socket.socket, loaded_modules: _LoadedModules) ->
         events.register(pidfd, select.POLLIN)
 
 
-def _rename(comm: str) -> str:
+def rename_process(comm: str) -> str:
     """Set this process's name in `ps`, and return the previous one."""
     before = _OWN_COMM.read_text().rstrip("\n")
     _OWN_COMM.write_text(comm)

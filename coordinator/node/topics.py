@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.protocol.messages import (
     gpu,
     mirror,
     nccl_plugins,
+    prefetch,
     probes,
     prune,
     restore,
@@ -86,6 +87,8 @@ ROUTES: dict[str, TopicRoute] = {
     topics.GUARD: TopicRoute("node.lease_guard_start:guard"),
     topics.LEASE: TopicRoute("node.lease_witness:answer"),
     topics.RENEWALS: TopicRoute("node.lease_witness:renewals", for_users=True),
+    prefetch.START_PREFETCH: TopicRoute("node.prefetch.answers:start"),
+    prefetch.DROP_PREFETCH: TopicRoute("node.prefetch.answers:drop"),
     # The repository
     prune.PRUNE_FOLDER: TopicRoute("node.folder_pruner:answer"),
     # The node's health

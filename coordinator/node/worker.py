@@ -39,7 +39,7 @@ from cw_snapshot.coordinator.host.resource_limits import (
     refuse_low_limits,
 )
 from cw_snapshot.coordinator.host.signals import ignore_signals
-from cw_snapshot.coordinator.node import spawner
+from cw_snapshot.coordinator.node import programs, spawner
 from cw_snapshot.coordinator.node.leftover_helpers import AGENT_VERSION
 from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
@@ -125,8 +125,11 @@ def participant_of(
     elif isinstance(request, NodeTakeRequest):  # a take straight into the repository
         repeating = cache(lambda: RepeatingBackend(open_backend(begin.repository), worker.repeats.allows))
         context = replace(context, repository=lambda: Repository.open(repeating(), keys))
-    elif begin.restore.whereabouts:  # a restore from the agents' caches
-        locations = CacheLocations(**json.loads(begin.restore.whereabouts))
+    elif begin.restore.whereabouts or (begin.HasField("restore") and node_cache.entries(begin.job)):
+        node_cache.end_prefetches(begin.job)
+        locations = CacheLocations(begin.job, peers={}, objects={})
+        if begin.restore.whereabouts:  # what the other nodes' caches have
+            locations = CacheLocations(**json.loads(begin.restore.whereabouts))
         open_caches = partial(NearestFirstBackend, begin.repository, locations, worker.node, node_cache)
         nearest_first = open_caches()
         context = replace(
@@ -204,11 +207,18 @@ def main(arguments: Sequence[str]) -> int:
     frames = FramedSocket(socket.socket(fileno=int(fd)))
     raise_descriptor_limit()
     ignore_signals()  # it exits cleanly when its agent does
-    caller = frames.receive(wire.ToNode())  # the agent first says who calls
-    message = frames.receive(wire.ToNode())
-    if caller is None or message is None or message.WhichOneof("body") != "begin":
+    first = frames.receive(wire.ToNode())  # the agent says who calls, or which program this is to be
+    if first is None:
         return 2
-    act_for(json.loads(caller.reply))
+    order = json.loads(first.reply)
+    if isinstance(order, list):
+        frames.close()
+        programs.become(programs.ProgramOrder(*order))
+        return 0
+    message = frames.receive(wire.ToNode())
+    if message is None or message.WhichOneof("body") != "begin":
+        return 2
+    act_for(order)
 
     begin = message.begin
     set_thread_operation(begin.operation)

@@ -116,15 +116,17 @@ def _attempt(
     return report
 
 
-def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
+def plan_take(request: TakeRequest, executor: Executor, *, tries_repository: bool = True) -> TakePlan:
     """Return the preflight findings and the predicted pause and size of a take of the job (`take --plan`),
     without stopping it.
+
+    :param tries_repository: each node also tries to write to it.
     """
     with executor.session("plan", request.job, None, NoProgress()):
         driver = _send_requests(request, executor, repository=None)
         done = driver.run_to_end(executor.before_phase, conclude=lambda _: False, settling=deadlines.GIVE_UP)
         executor.raise_take_failure(done, snapshot="")
-        repository_refusals = executor.repository_findings()
+        repository_refusals = executor.repository_findings() if tries_repository else {}
     results = done.results(take_messages.PLAN)
     plans = {name: results[name] for name in participant_names(executor.nodes)}
     if any("planned_copy" in plan for plan in plans.values()):

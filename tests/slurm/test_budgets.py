@@ -73,7 +73,7 @@ def test_the_switch_needs_no_runner_and_leaves_no_job_waiting(site):
     away = repository.rename(site.folder / "away")
     try:
         site.restart(job)
-        site.wait("its step waits", lambda: "restorer" in site.type("ps -e -o args", "n1"))
+        site.wait("its step waits", lambda: "cw-restorer" in site.type("ps -e -o comm", "n1"))
         assert "protection is off" in site.type("cw-snapshot cluster protection off")
         site.wait("it starts from the top", lambda: len(site.runs(job, "train0")) == 2, 60)
     finally:

@@ -20,7 +20,7 @@ import re
 import secrets
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from io import BufferedReader
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -49,6 +49,11 @@ FLAGS = (DURABLE, SUPERSEDED, IDLE, PARTNER, AWAITS_UPLOAD)
 - `partner`: the job did not run here, and this node only holds a second copy.
 - `awaits-upload`: it is a save that this node has yet to upload (`upload_orders.py`).
 """
+PREFETCH = "prefetch-"
+"""How the name of an entry begins that has packs for a coming restore, and is never pinned."""
+WANTED = "wanted"
+RESTORING = "restoring"
+"""The flags of such an entry. Its fetcher exits without the first, and begins no pack after the second."""
 _TOTAL = ".total"
 """The name of the file with the cache's running total: bytes, as 8 bytes in little-endian order.
 
@@ -82,6 +87,10 @@ def _file_name(name: str, pattern: re.Pattern[str]) -> str:
     if not pattern.fullmatch(name):
         raise UsageError(what=f"{name[:200]!r} is not a valid name in a cache")
     return name.replace("/", "_")
+
+
+def _lock_of(path: Path) -> Path:
+    return path.with_name(f".fetching-{path.name}")
 
 
 class NodeCache:
@@ -123,17 +132,47 @@ class NodeCache:
         pattern = "*" if job is None else _file_name(job, _FOLDER)
         return [CacheEntry(self, folder) for folder in sorted(self.folder.glob(f"{pattern}/*/"))]
 
-    def open(self, job: str, name: str) -> BufferedReader:
+    def prefetched(self, job: str) -> list[CacheEntry]:
+        """:param job: `*` for all."""
+        pattern = job if job == "*" else _file_name(job, _FOLDER)
+        return [CacheEntry(self, folder) for folder in self.folder.glob(f"{pattern}/{PREFETCH}*/")]
+
+    def end_prefetches(self, job: str) -> None:
+        """Leave the packs that are not yet being fetched to the restore, which begins now."""
+        for entry in self.prefetched(job):
+            with suppress(OSError):  # it has just been removed
+                entry.set_flag(RESTORING)
+
+    def has(self, job: str, name: str) -> bool:
+        """Return whether one of a job's entries has a repository object, or is fetching it."""
+        return any(
+            os.path.lexists(path) or os.path.lexists(_lock_of(path)) for path in self._paths(job, name)
+        )
+
+    def open(self, job: str, name: str, *, waits: bool = False) -> BufferedReader:
         """Open a cached repository object, such as a pack, from whichever of a job's entries has it.
 
+        :param waits: for an object that is being prefetched.
         :raises FileNotFoundError: none has the object.
         """
+        paths = self._paths(job, name)
+        for path in paths:
+            with suppress(FileNotFoundError, NotADirectoryError):
+                return path.open("rb")
+        for path in paths if waits else ():
+            with (
+                suppress(FileNotFoundError, NotADirectoryError),
+                flocked(_lock_of(path), fcntl.LOCK_SH, os.O_RDONLY),
+            ):
+                return path.open("rb")
+        raise FileNotFoundError(f"{name} is not in the cache")
+
+    def _paths(self, job: str, name: str) -> list[Path]:
         folder = self.folder / _file_name(job, _FOLDER)
         file = _file_name(name, _OBJECT)
-        for entry in sorted(os.listdir(folder)):  # much cheaper than `entries`
-            with suppress(FileNotFoundError, NotADirectoryError):
-                return (folder / entry / file).open("rb")
-        raise FileNotFoundError(f"{name} is not in the cache")
+        with suppress(FileNotFoundError):
+            return [folder / entry / file for entry in sorted(os.listdir(folder))]  # cheaper than `entries`
+        return []
 
     def used_bytes(self) -> int:
         """Return the bytes in use, counting hard-linked objects once."""
@@ -243,6 +282,10 @@ class CacheEntry:
                 temporary.replace(target)
         finally:
             temporary.unlink(missing_ok=True)
+
+    def fetching(self, name: str) -> AbstractContextManager[None]:
+        """Within this context, readers wait for this object instead of fetching it a second time."""
+        return flocked(_lock_of(self.path(name)), fcntl.LOCK_EX, os.O_WRONLY | os.O_CREAT)
 
     def link_existing(self, name: str, size: int) -> bool:
         """Hard-link an object from another entry of the same job. Return whether this entry has it now."""

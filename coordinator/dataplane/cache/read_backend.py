@@ -8,10 +8,11 @@ with the names and sizes of its packs. The listings are read when a pack is firs
 from __future__ import annotations
 
 import json
+import os
 import threading
 from base64 import b64decode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
@@ -213,21 +214,26 @@ class NearestFirstBackend(ForwardingBackend):
         self._read_listings_for(name)
         nodes = sorted(dict.fromkeys(self._holders.get(name, ())), key=lambda node: node != self._node)
         silent = [node for node in nodes if self._peers[node].failed]
+        # No listing names a prefetched pack, or one that an older take has left here.
+        own_cache = self._own_cache if name.startswith(layout.PACKS) and self._node not in nodes else None
+        if own_cache and own_cache.has(self.where.job, name):
+            nodes.insert(0, self._node)
         return [*(node for node in nodes if node not in silent), _STORE, *silent]
 
     def _read_from_cache(
         self, node: str, name: str, offset: int, length: int | None, buffer: memoryview | None
     ) -> Bytes:
-        size = self._sizes[name]
-        length = max(0, size - offset) if length is None else length
-        data = buffer or np.empty(length, np.uint8).data
-        if node == self._node and self._own_cache:
-            with self._own_cache.open(self.where.job, name) as file:
+        own_cache = self._own_cache if node == self._node else None
+        with own_cache.open(self.where.job, name, waits=True) if own_cache else nullcontext() as file:
+            size = self._sizes.get(name) or (os.fstat(file.fileno()).st_size if file else 0)
+            length = max(0, size - offset) if length is None else length
+            data = buffer or np.empty(length, np.uint8).data
+            if file:
                 file.seek(offset)
                 if file.readinto(data) != length:
                     raise OSError(f"{name} is truncated")
-        else:
-            self._peers[node].read(name, offset, data)
+            else:
+                self._peers[node].read(name, offset, data)
         # Any object but a pack is checked against the digest in its name. Packs are left to their readers,
         # which verify each chunk and try `replicas` if one is damaged.
         can_verify = length == size and not name.startswith(layout.PACKS)

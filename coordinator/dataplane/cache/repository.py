@@ -14,7 +14,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare, names_for_restore
+from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.manifest import ManifestRef
 
 if TYPE_CHECKING:
@@ -57,6 +59,10 @@ class CachedRepository(Repository):
     def is_cached(self, snapshot: str) -> bool:
         """Return whether a snapshot is restored by what the caches know, without the store's index."""
         return snapshot in self._whole
+
+    def is_partly_cached(self, commit: Commit) -> bool:
+        """Return whether the caches have the share of at least one tree."""
+        return any(layout.manifest_name(tree.digest) in self._shares for tree in commit.nodes)
 
     def use_store_index(self, snapshot: str) -> bool:
         """From now on, let the nodes search the store's chunk index for a durable snapshot's chunks. Return

@@ -10,6 +10,8 @@ from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnsw
 class SlurmRulesQuestion(TypedDict):
     text: str
     """The file for the node's plugin."""
+    repository: str
+    """That of the policy file, whose client the node then imports ahead; empty for the node's own."""
 
 
 SLURM_RULES = Topic[SlurmRulesQuestion, NoAnswer]("slurm-rules")

@@ -53,6 +53,7 @@ from cw_snapshot.coordinator.records.slurm.record_parts import (
 )
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+from cw_snapshot.storage.format.commit import Commit
 
 CLOCK_SKEW = 60
 """By how many seconds the time of a snapshot may differ from those in a record."""
@@ -680,3 +681,10 @@ class SlurmJobRecord:
                 for ended in () if step.has_failed else (step, *step.members):
                     ended.each_variable = ended.script_variables = ""
                     ended.logs = {}
+
+
+def passes_over(saved: ProtectedStep, commit: Commit) -> bool:
+    """Return whether a saved step must not resume from this snapshot, although that has the step's id."""
+    is_other_runs = commit.created.timestamp() < saved.adopted - CLOCK_SKEW
+    is_other_runs |= commit.incarnation < saved.first_incarnation
+    return is_other_runs or saved.leaves_out(commit) or commit.snapshot == saved.failed_snapshot

@@ -99,11 +99,12 @@ def resume_from_caches(
 
 
 def _newest_cached(sources: RecoverySources) -> Iterator[RecoverySnapshot]:
-    """Yield the cached snapshots that are at least as new as the store's newest."""
+    """Yield the snapshots that are at least as new as the store's newest, and at least partly cached."""
     if sources.outdated:
         return
     for candidate in sources.snapshots:
-        if not sources.repository.is_cached(candidate.commit.snapshot):
+        is_cached = sources.repository.is_cached(candidate.commit.snapshot)
+        if not (is_cached or sources.repository.is_partly_cached(candidate.commit)):
             return
         yield candidate
         if candidate.level == "durable":

@@ -192,7 +192,8 @@ class _Save:
 
     def _predict(self, request: TakeRequest) -> SaveCost:
         try:
-            plan = plan_take(request, executor_for(request, self._records, self._settings))
+            executor = executor_for(request, self._records, self._settings)
+            plan = plan_take(request, executor, tries_repository=False)
         except CwError as error:  # the take says what is wrong, and the deadline still bounds it
             if causing_signal(error):
                 raise

@@ -16,15 +16,14 @@ The steps of a gang first wait for each other, and are one step from then on (`g
 from __future__ import annotations
 
 import logging
-import os
 import re
 from functools import partial
 
-from cw_snapshot._system.launcher import INHERIT, NULL, HelperProcess, python_module
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.job_output import tell_job
+from cw_snapshot.coordinator.node.programs import run_program
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.standbys import process_key
@@ -61,12 +60,14 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
 from cw_snapshot.snapshot.files.later.rewinds import RewoundFiles
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.access.credentials import of_account
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _log = logging.getLogger(__name__)
-_RESTORER = "cw_snapshot.coordinator.slurm.node.restorer"
+RESTORER = "cw_snapshot.coordinator.slurm.node.restorer"
+PREFETCHER = "cw_snapshot.coordinator.slurm.node.prefetcher"
 _OLD_TIME = (
     "resumed with the date or time in its first command, so it still writes to the paths of that start"
 )
@@ -174,6 +175,9 @@ def _begin_attempt(caller: CallingTask, record: SlurmJobRecord, job: SqueueJob, 
     _clear_the_way(caller, record)
     caller.peer.confirm()  # that may wait for a dead node, and a script that is gone can't be told anything
     numbers = record.waiting_numbers
+    # A saved script is restored at once, unless its container is what was saved.
+    if any(saved.step != BATCH or saved.container for saved in record.resumable[:1]):
+        _start_prefetcher(caller, record)
     if BATCH in numbers or BATCH in record.starts:
         return _follow_start(caller, record, seconds_left)
     steps = f",{','.join(numbers)}," if numbers else "-"
@@ -393,11 +397,21 @@ def _put_back_checkpoints(caller: CallingTask, record: SlurmJobRecord, steps: li
                 tell_job(moves.put_back(), process_key(caller.peer.pid, caller.peer.starttime))
 
 
+def _start_prefetcher(caller: CallingTask, record: SlurmJobRecord) -> None:
+    def run() -> None:
+        with dropping(OSError):
+            memory_bytes = min(group.limit for group in cgroups.memory_of([caller.peer.pid]))
+            run_program(
+                PREFETCHER, [record.number, record.uid, record.attempt, memory_bytes], caller.settings
+            )
+
+    runtime.start_thread(run, name="prefetcher")
+
+
 def _run_restorer(caller: CallingTask, seconds_left: int) -> None:
-    command = python_module(_RESTORER, caller.step.job, caller.step.step, caller.peer.uid, seconds_left)
-    environment = {**os.environ, **caller.settings.to_environment()}
+    arguments = [caller.step.job, caller.step.step, caller.peer.uid, seconds_left]
     try:
-        HelperProcess("restorer", command, stdio=(NULL, INHERIT, INHERIT), env=environment).finish()
+        run_program(RESTORER, arguments, caller.settings)
         runtime.sleep(2 * caller.poll_seconds)  # until the answers that were read before its end are gone
     finally:
         _restoring.discard(caller.daemon)

@@ -1,6 +1,6 @@
 """Restores one step of a requeued job into its waiting tasks, or records that all start from the top.
 
-    python -I -m cw_snapshot.coordinator.slurm.node.restorer JOB STEP UID SECONDS
+    cw-restorer JOB STEP UID SECONDS
 
 The agent of the step's rank 0 starts this process. The tasks follow the step's outcome in the Slurm job's
 record. It goes from `waiting` to `restoring`, and ends as one of:
@@ -71,7 +71,7 @@ from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.protection_switch import WHY_STARTED_ANEW, read_switch
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments, restore_hold
 from cw_snapshot.coordinator.records.slurm.fleet_rules import seconds_until_down
-from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, passes_over
 from cw_snapshot.coordinator.records.slurm.local_tasks import AFRESH
 from cw_snapshot.coordinator.records.slurm.record_parts import INHERITED, ProtectedStep, RequeueCause
 from cw_snapshot.coordinator.records.store.opening import open_store
@@ -389,18 +389,11 @@ class StepRestorer:
             partial(open_repository, settings),
             of_uid(self._record.uid),
             partial(_log.info, "%s"),
-            is_other_runs=self._is_left_out,
+            is_other_runs=partial(passes_over, self._saved),
             asks_caches=bool(settings.cache_size) or interruption.last_end.is_cached,
         )
         order = ResumeOrder(job, source, FilePolicy.CHECK, interruption=interruption)
         return resume_job(order, partial(self._restore, survey), settings).objection
-
-    def _is_left_out(self, commit: Commit) -> bool:
-        is_other_runs = commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW
-        is_other_runs |= commit.incarnation < self._saved.first_incarnation
-        return (
-            is_other_runs or self._saved.leaves_out(commit) or commit.snapshot == self._saved.failed_snapshot
-        )
 
     def _has_lost_allocation(self) -> bool:
         """Return whether a restore may have failed for that. Slurm notices a node's reboot only later."""

@@ -1,6 +1,6 @@
 """Saves one step of a Slurm job that is about to lose its nodes, and then sees to the job's requeue.
 
-    python -I -m cw_snapshot.coordinator.slurm.node.saver JOB STEP UID
+    cw-saver JOB STEP UID
 
 The agent of the step's rank 0 starts this process, and starts another if it dies. It needs no policy runner.
 The step's tasks follow `saves[STEP]` in the Slurm job's record (docs/internals/lifecycle.md).

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
-
-from cw_snapshot._system.launcher import INHERIT, NULL, HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node.programs import run_program
 from cw_snapshot.coordinator.protocol.messages import slurm as slurm_messages
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
@@ -44,10 +42,8 @@ def start_saver(_node: str, settings: Settings, question: slurm_messages.SlurmSa
     key = (question["number"], question["step"])
 
     def run() -> None:
-        command = python_module(SAVER, *key, question["uid"])
-        environment = {**os.environ, **settings.to_environment()}
         try:
-            HelperProcess("saver", command, stdio=(NULL, INHERIT, INHERIT), env=environment).finish()
+            run_program(SAVER, [*key, question["uid"]], settings)
             runtime.sleep(_REST_SECONDS)
         finally:
             _saving.discard(key)

@@ -19,6 +19,7 @@ import re
 import socket
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import TypeVar
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -26,11 +27,14 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.node.prefetch.answers import FETCHER
+from cw_snapshot.coordinator.node.programs import keep_imported
 from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
 from cw_snapshot.coordinator.node.same_step.injection import publish_hook
 from cw_snapshot.coordinator.protocol.messages.slurm import SlurmRulesQuestion
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE, SOCKET
+from cw_snapshot.coordinator.records.slurm.saves import SAVER
 from cw_snapshot.coordinator.recovery.needless_waits import WaitWatcher
 from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
 from cw_snapshot.coordinator.slurm.node import (
@@ -46,6 +50,7 @@ from cw_snapshot.coordinator.slurm.node import (
 from cw_snapshot.coordinator.slurm.node.caller import CallingTask
 from cw_snapshot.coordinator.slurm.node.step_reporter import report_steps
 from cw_snapshot.coordinator.slurm.node.unsignalled import watch_scripts
+from cw_snapshot.storage.backends.urls import backend_modules
 
 _QUESTION = re.compile(r"(begin|term|signal|ended|terminated|exit|over) ([0-9]{1,9})")
 _HOOK_RULE = re.compile(r"(?m)^(\S+ ){4}(same-step|mirror)\b")
@@ -66,6 +71,10 @@ def store_rules(node: str, settings: Settings, question: SlurmRulesQuestion) -> 
     if _HOOK_RULE.search(question["text"]):
         (settings.state_dir / _HOOKS_MARK).touch()
     serve_tasks(node, settings)
+    modules = backend_modules(question["repository"] or settings.repository)
+    keep_imported(modules)
+    for module in modules:  # a requeued script waits while this agent reads what its snapshot needs
+        runtime.in_background(partial(import_module, module))
     path = settings.state_dir / RULES_FILE
     with _starting:
         if not path.exists() or path.read_text() != question["text"]:
@@ -89,6 +98,7 @@ def serve_tasks(node: str, settings: Settings) -> None:
                 )
             )
             _servers[0].start(listener)
+            keep_imported([SAVER, on_begin.RESTORER, on_begin.PREFETCHER, FETCHER])
             runtime.start_thread(watch_scripts, settings, name="batch scripts")
             runtime.start_thread(report_steps, node, settings, name="steps")
         if (settings.state_dir / _HOOKS_MARK).exists():

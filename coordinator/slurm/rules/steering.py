@@ -318,11 +318,12 @@ def _why_other_nodes(
     if sick:
         return f"{compress(sick)} (it was found sick)", record.steering
     cluster = _cluster_of(settings)
+    asking = runtime.in_background(partial(kinds_of, cluster, job.nodes))
     needs = _needs_of_steps(settings, documents, record)
     if not needs:
         return "", record.steering
     steering = with_deadline(record, job, needs)
-    kinds = kinds_of(cluster, job.nodes) if runtime.time() < steering.until else {}
+    kinds = asking.result() if runtime.time() < steering.until else {}
     for need in needs:
         unfit = need.unfit(kinds)
         if not unfit or len(job.nodes) - len(unfit) >= need.node_count:

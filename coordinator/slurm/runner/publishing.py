@@ -111,7 +111,7 @@ def _further_lines(fleet: FleetDocument) -> str:
 
 def send_rules(fleet: FleetDocument, cluster: Cluster) -> list[str]:
     """Send the rules to all nodes of `cluster`. Return the nodes that have accepted them."""
-    question = SlurmRulesQuestion(text=plugin_text(fleet))
+    question = SlurmRulesQuestion(text=plugin_text(fleet), repository=fleet.repository)
     with cluster.connect(list(cluster.nodes)) as clients:
         answers = ask_each(
             SLURM_RULES,

@@ -15,7 +15,7 @@ from tests.support.lab.slurm_site import SlurmSite, slurm_site
 from tests.support.s3 import servers
 from tests.support.s3.proxy import Proxy
 
-_VARIABLES = {"CW_SNAPSHOT_CACHE_SIZE": "2G", "CW_SNAPSHOT_PAGE_WORKER_SIZE": "2M"}
+_VARIABLES = {"CW_SNAPSHOT_PAGE_WORKER_SIZE": "2M"}
 """Each process gets a page worker, as a real rank does."""
 
 
@@ -37,11 +37,13 @@ class CachedSite:
 
 
 @contextmanager
-def cached_site(nodes: int, grace: int = 120, store: SlowStore | None = None) -> Iterator[CachedSite]:
+def cached_site(
+    nodes: int, grace: int = 120, store: SlowStore | None = None, cache_size: str = "2G"
+) -> Iterator[CachedSite]:
     store = store or SlowStore()
     with (
         patch.dict(os.environ, AWS),
-        slurm_site(nodes, grace=grace, **_VARIABLES, **AWS) as site,
+        slurm_site(nodes, grace=grace, CW_SNAPSHOT_CACHE_SIZE=cache_size, **_VARIABLES, **AWS) as site,
         servers.running(servers.rclone(site.folder / "s3")) as server,
         closing(Proxy(server.port, str(site.lab.plan.host_address.ip))) as proxy,
     ):

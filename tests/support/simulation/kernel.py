@@ -202,6 +202,9 @@ class WorkerLauncher:
     def keep_ready(self, *_: object, **__: object) -> None:
         pass
 
+    def import_ahead(self, _modules: object) -> None:
+        pass
+
     def start(self, socket: LocalSocket, _modules: object) -> SimpleNamespace:
         from cw_snapshot.coordinator.node import worker
 

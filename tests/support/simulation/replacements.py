@@ -280,7 +280,7 @@ def _stand_ins() -> dict[str, object]:
         "snapshot.kernel.procfs:read_stat": kernel.read_stat,
         "snapshot.kernel.procfs:own_pid_namespace": _returning(1),
         "snapshot.kernel.procfs:namespace": _returning(2),
-        "snapshot.kernel.cgroups:memory_of": _returning([SimpleNamespace(headroom=1 << 40)]),
+        "snapshot.kernel.cgroups:memory_of": _returning([SimpleNamespace(headroom=1 << 40, limit=1 << 40)]),
         "coordinator.protocol.migration_outcome:datagram_socket": network.datagram_socket,
         "coordinator.protocol.wire.frames:FramedSocket": lambda socket: socket,
         "coordinator.node.spawner:WorkerLauncher": kernel.WorkerLauncher,

@@ -50,21 +50,21 @@ def make_requests_unreliable(site: SlurmSite) -> None:
         draft.rename(site.site.folder / "bin" / name)
 
 
-def _commands_on(site: SlurmSite, node: str) -> dict[int, str]:
-    """Return the command lines of a node's processes, by pid."""
+def _commands_on(site: SlurmSite, node: str, file: str = "cmdline") -> dict[int, str]:
+    """Return the command lines or names of a node's processes, by pid."""
     network = Path(f"/proc/{(site.site.folder / node / 'pid').read_text()}/ns/net")
     commands = {}
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if (process / "ns/net").samefile(network):
-                commands[int(process.name)] = (process / "cmdline").read_text()
+                commands[int(process.name)] = (process / file).read_text()
     return commands
 
 
 def helpers(site: SlurmSite, job: ChainJob, module: str) -> list[int]:
-    """Return the pids of a job's `saver` or `restorer`."""
-    commands = _commands_on(site, job.nodes[0])
-    return [pid for pid, command in commands.items() if f".{module}\0{job.id}\0" in command]
+    """Return the pids of each `saver` or `restorer` on a job's first node."""
+    names = _commands_on(site, job.nodes[0], "comm")
+    return [pid for pid, name in names.items() if name == f"cw-{module}\n"]
 
 
 def _kill_shepherds(site: SlurmSite, node: str) -> None:

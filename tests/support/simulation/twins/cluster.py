@@ -5,12 +5,14 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from types import CodeType, SimpleNamespace
 from typing import Any
 
+from cw_snapshot.coordinator.config.settings import Settings
 from tests.support.simulation.cluster import SimulatedCluster
 from tests.support.simulation.plan import Setup
 from tests.support.simulation.replacements import _nothing, _product, _rebind
@@ -46,6 +48,7 @@ class TwinCluster(SimulatedCluster):
         for node in self.nodes:
             (folder / node.name).mkdir(mode=0o700)
         _rebind({_product("_system.launcher:HelperProcess"): self._helper_process})
+        _rebind({_product("coordinator.node.programs:run_program"): self._run_program})
 
     def _policy(self) -> dict[str, Any]:
         schedule = {"every": f"{self.setup.take_every}s", "start_after": "1s"}
@@ -65,3 +68,9 @@ class TwinCluster(SimulatedCluster):
         """Stands in for `HelperProcess`. A helper outlives its agent, whose unit has `KillMode=process`."""
         child = self._start_child(command, dict(env))
         return SimpleNamespace(pid=child.pid, finish=lambda: scheduler.wait_for_exit(child))
+
+    def _run_program(self, module: str, arguments: Iterable[object], settings: Settings) -> None:
+        if module.endswith("fetcher"):  # the simulated trees have no packs
+            return
+        environment = {**os.environ, **settings.to_environment()}
+        scheduler.wait_for_exit(self._start_child(["-m", module, *map(str, arguments)], environment))

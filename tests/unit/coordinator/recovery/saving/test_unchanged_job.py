@@ -98,14 +98,14 @@ def test_a_save_that_cannot_fit_pauses_nothing(job):
 
 def test_without_an_earlier_take_the_prediction_counts(job, monkeypatch):
     plan = SimpleNamespace(durable_seconds=70, pause_seconds=1)
-    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_: plan)
+    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_, **__: plan)
     assert job.save(60, cost=None).cause == OutcomeCause.SHORT_NOTICE
 
 
 @pytest.mark.parametrize("was_save", [False, True])
 def test_a_take_that_no_runner_has_reported_yet_counts(job, monkeypatch, was_save):
     plan = SimpleNamespace(durable_seconds=1, pause_seconds=1)
-    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_: plan)
+    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_, **__: plan)
     with operation(job.settings, "take", "job", {"options": {"stop": was_save}}) as take:
         take.result = {"durable_seconds": 70}
     assert job.save(60, cost=None).is_saved == was_save
@@ -133,7 +133,7 @@ def test_a_save_stays_only_in_caches_that_outlive_the_job(
 def test_a_slow_repository_does_not_count_in_the_prediction_of_a_cached_save(job, monkeypatch):
     job.settings = replace(job.settings, cache_size=1)
     plan = SimpleNamespace(durable_seconds=240, pause_seconds=1, most_read_bytes=100 << 20)
-    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_: plan)
+    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_, **__: plan)
     assert job.save(60, cost=None, nodes_stay=True).is_saved
     plan.most_read_bytes = 100 << 40
     assert job.save(60, cost=None, nodes_stay=True).cause == OutcomeCause.SHORT_NOTICE
@@ -238,14 +238,14 @@ def test_a_late_save_makes_way_for_one_that_rescues_more_work(job):
 
 
 def test_a_prediction_that_hangs_keeps_the_job_no_longer_than_its_signal(job, monkeypatch):
-    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_: time.sleep(600))
+    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_, **__: time.sleep(600))
     assert job.save(1, cost=None).cause == OutcomeCause.NOT_BEGUN
     assert job.events == []
 
 
 @pytest.mark.parametrize("has_handler", [False, True])
 def test_a_slow_prediction_costs_no_save_that_still_fits(job, monkeypatch, has_handler):
-    def predict_slowly(*_):
+    def predict_slowly(*_, **__):
         time.sleep(1.2)
         assert notice.holds_signal(job.state, time.time())
         return SimpleNamespace(durable_seconds=1, pause_seconds=1)

@@ -1,0 +1,62 @@
+"""A requeued job's nodes fetch its snapshot while its script is still on the way to the saved step."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.lab.slurm_caches import cached_site
+
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
+SCRIPT = """
+[ "$SLURM_RESTART_COUNT" ] && until [ -e go.log ]; do sleep 0.2; done
+srun python3 count.py $(cat go.log 2>/dev/null || true) train
+"""
+
+
+@pytest.fixture(scope="module")
+def uncached():
+    with cached_site(3, cache_size="0") as cached:
+        yield cached
+
+
+def prefetched(site, node):
+    return list(site.site.path(node, "/var/lib/cw-snapshot/cache").glob("*/prefetch-*/packs_*"))
+
+
+def requeue(cached):
+    site = cached.site
+    site.reset()
+    job = site.submit(SCRIPT, "--nodes=2", "--ntasks=2")
+    site.wait_counting(job, "train1")
+    site.wait_adopted(f"{job}.0")
+    site.preempt("n1")
+    site.restart(job)
+    site.wait(
+        "both have fetched", lambda: site.site.logs("cw-snapshot-agent").count(f"{job}.0: prefetched") == 2
+    )
+    assert prefetched(site, "n2") and prefetched(site, "n3")
+    return job
+
+
+def test_the_step_resumes_without_a_request_for_a_pack(uncached):
+    site = uncached.site
+    job = requeue(uncached)
+    uncached.store.hold(rb"GET \S*/packs/")
+    try:
+        (site.home / "go.log").touch()
+        site.wait_counting(job, "train0")
+    finally:
+        uncached.store.release()
+    site.wait("the packs are gone", lambda: not (prefetched(site, "n2") or prefetched(site, "n3")), 20)
+    assert site.finish(job, "train") == ("COMPLETED", "0:0")
+    (numbers,) = site.runs(job, "train0")
+    assert numbers == list(range(len(numbers)))
+
+
+def test_a_job_that_starts_from_the_top_ends_the_prefetch(uncached):
+    site = uncached.site
+    job = requeue(uncached)
+    (site.home / "go.log").write_text("other")
+    site.wait_counting(job, "other0")
+    site.wait("the packs are gone", lambda: not (prefetched(site, "n2") or prefetched(site, "n3")), 20)
+    assert site.finish(job, "other") == ("COMPLETED", "0:0")
