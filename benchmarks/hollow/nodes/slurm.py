@@ -14,10 +14,11 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.local_socket import SocketPeer
-from cw_snapshot.coordinator.protocol.messages.slurm import StepOnNode
+from cw_snapshot.coordinator.protocol.messages.slurm import StepOnNode, WrappedTask
 from cw_snapshot.coordinator.records.slurm.local_tasks import WrapperFacts
 from cw_snapshot.coordinator.slurm.node import on_begin, tasks
 from cw_snapshot.coordinator.slurm.node.caller import CallingTask
+from cw_snapshot.coordinator.slurm.node.gang_places import GangPlace
 from cw_snapshot.coordinator.slurm.node.step_reporter import report_steps
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
@@ -89,6 +90,10 @@ def _describe(daemon: int, *_: object, **__: object) -> StepOnNode:
     return StepOnNode(tasks=[tasks.wrapped_task(daemon)], reason="", evidence="", logs={})
 
 
+def _place_of(_step: str, task: WrappedTask) -> tuple[int, GangPlace, int]:
+    return task["pid"], GangPlace(), task["rank"]
+
+
 def replace_tasks(patience: int) -> None:
     """Replace what an agent asks the kernel about Slurm's processes."""
     rebind(
@@ -99,6 +104,7 @@ def replace_tasks(patience: int) -> None:
             "coordinator.slurm.node.tasks:_local_daemons": _local_daemons,
             "coordinator.slurm.node.tasks:_describe": _describe,
             "coordinator.slurm.node.tasks:root_of": lambda task: find(task["pid"]).root.pid,
+            "coordinator.slurm.node.gang_places:place_of": _place_of,
             "coordinator.slurm.node.containers:has_writable_image": returning(False),
             "snapshot.files.temporary.locations:environment_of": returning({}),
             "snapshot.kernel.procfs:ns_pid": lambda pid: pid,
