@@ -59,7 +59,7 @@ def import_ahead() -> None:
 class _WorkerThreads:
     """Stands in for `WorkerLauncher`: the real worker runs in a thread of its agent."""
 
-    __init__ = keep_ready = nothing
+    __init__ = keep_ready = import_ahead = nothing
 
     def start(self, connection: socket.socket, _modules: object) -> SimpleNamespace:
         def work(own: socket.socket) -> None:
