@@ -70,12 +70,14 @@ class SlurmRounds:
             site.take(f"{job}.0")
         dead_node = self._first_node(job)
         death = Span(time.time())
+        site.lab.isolate(dead_node)  # or its kernel would refuse our calls at once
         site.lose(dead_node)
         site.slurm.wait_state(job, "PENDING")
         death.until(time.time(), "requeue", "scheduler")
         site.restart(job)
         death.ends_at = self._allocated_at(job, death.ends_at)
         self._add_return(death, job, training, events, is_protected)
+        site.lab.rejoin(dead_node)
         site.slurm.clear_spool(dead_node)
         return Round(notice, restart, death)
 
@@ -107,7 +109,7 @@ class SlurmRounds:
                 self._logged("slurmd-*.log", rf"STEP {job}\.0 .*CANCELLED", begun), "signal", "scheduler"
             )
             add_operation(span, "take", self._state_dirs)
-            span.until(self._logged("slurmctld.log", f"JobId={job}", span.ends_at), "requeue", "ours")
+            span.until(self._logged("slurmctld.log", f"JobId={job} done", span.ends_at), "requeue", "ours")
         else:
             events.add_own_save(span, training)
         span.until(free_at, "clean-up", "scheduler")

@@ -66,6 +66,7 @@ static int is_deferred; /* `jobs_signal` has come, and waits for a held SIGTERM 
 static int has_passed_term; /* or `jobs_signal` as a notice */
 static int slurms_terms; /* how many SIGTERMs and other notices Slurm has sent; the second ends the job */
 static int has_agent; /* it has received a question about the first of them */
+static int has_asked; /* not about a SIGTERM for the whole step, which is never held */
 static int holds_exit, exit_status;
 static sigset_t sent_to_group; /* these signals will come from the front too */
 static double began, give_up, hold_until;
@@ -224,7 +225,7 @@ static void start_afresh(void)
 /* A script first lets the agent tell its owner of unfinished work. If that was to be resumed, the job fails. */
 static _Noreturn void end_task(int status)
 {
-	int is_asked = task->is_batch && !task->container && (has_agent || !slurms_terms);
+	int is_asked = task->is_batch && !task->container && (has_agent || !has_asked);
 	struct pollfd agent = { .fd = is_asked ? ask("over", status) : -1, .events = POLLIN };
 	char answer[MESSAGE] = "";
 
@@ -360,6 +361,7 @@ static void hold(int number)
 {
 	count_signal(number);
 	slurms_terms++;
+	has_asked = 1;
 	held = number;
 	/* After its own signal, a task asks only so that the agent learns of the job's end. */
 	if (jobs_signal && has_passed_term)
@@ -380,7 +382,7 @@ static void release(int is_notice)
 	if (is_notice && !is_too_early)
 		has_passed_term = 1;
 	else
-		slurms_terms = has_agent = 0;
+		slurms_terms = has_agent = has_asked = 0;
 	if (is_too_early)
 		is_deferred = 1;
 	else

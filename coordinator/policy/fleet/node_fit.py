@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_tree
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.messages.checkup import NODE_KIND, NodeKind, NodeKindQuestion
 from cw_snapshot.coordinator.records.commands import digest
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -145,7 +146,8 @@ def needs_of(repository: Repository, job: str, owner: str, settings: Settings) -
 def _needs_of_commit(repository: Repository, commit: Commit) -> SnapshotNeeds:
     trees = list({tree.node: tree for tree in commit.nodes}.values())
     sample = trees[:: -(-len(trees) // _MOST_TREES_READ)]
-    metadata = [metadata_of_tree(repository, tree.ref) for tree in sample]
+    with runtime.thread_pool(len(sample)) as pool:
+        metadata = list(pool.map(lambda tree: metadata_of_tree(repository, tree.ref), sample))
     taken_at = commit.created.timestamp()
     saved_seconds = taken_at - metadata[0].get("began", taken_at)
     return SnapshotNeeds(list(map(TreeNeeds.of, metadata)), len(trees), saved_seconds)

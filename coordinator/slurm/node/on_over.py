@@ -27,12 +27,15 @@ from cw_snapshot.coordinator.slurm.rules.rebuilding import with_fleet_repository
 from cw_snapshot.coordinator.slurm.rules.refusals import FAILS, refuse, what_to_resume
 from cw_snapshot.coordinator.slurm.rules.taking_over import good_snapshots
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 from cw_snapshot.storage.catalog.pins import is_pinned
 from cw_snapshot.storage.catalog.retention_candidates import is_by_policy
 
 _REPOSITORY_SECONDS = 10.0
 """The script's wrapper waits a little longer."""
+_SRUN_SECONDS = 1.0
+_SRUN_POLL_SECONDS = 0.02
 _TOLD_FOR = 3600.0
 """A script may end this long after its SIGTERM, and gets no second line."""
 _told = SingleFlightCache[None]()
@@ -44,6 +47,8 @@ def answer(caller: CallingTask, wait_status: int) -> str:
     if record is None:
         return "pass"
     is_signalled = caller.facts.state == "terminating"
+    if is_signalled and record.save == "saved":
+        _await_sruns(caller.peer.pid)
     missed = [step for step in record.resumable if step not in record.resumed_steps.values()]
     # A script that succeeds may leave a step running in the background.
     has_failed = wait_status or is_signalled or any(step.has_failed for step in record.left_unfinished)
@@ -60,6 +65,24 @@ def answer(caller: CallingTask, wait_status: int) -> str:
         return "pass" if wait_status else FAILS
     _tell_way_back(caller, record, has_failed=bool(has_failed))
     return "pass"
+
+
+def _await_sruns(wrapper: int) -> None:
+    """Let the sruns of a script that we have ended end their steps.
+
+    Slurm kills them when the wrapper exits. It then sleeps for a second, and each step tries for 2.3 s to
+    reach its srun (`_send_srun_resp_msg` in slurmstepd/mgr.c). Any other process could go on with the script.
+    """
+    give_up_at = runtime.monotonic() + _SRUN_SECONDS
+    while runtime.monotonic() < give_up_at:
+        with dropping(procfs.ProcessGoneError):
+            if {procfs.read_stat(pid).comm for pid in _living_children(wrapper)} != {"srun"}:
+                return
+        runtime.sleep(_SRUN_POLL_SECONDS)
+
+
+def _living_children(pid: int) -> list[int]:
+    return [child for child in procfs.children(pid) if not procfs.has_ended(child)]
 
 
 def note_signal(caller: CallingTask) -> None:
