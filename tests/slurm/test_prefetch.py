@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from tests.support.lab.slurm_caches import cached_site
@@ -38,17 +40,21 @@ def requeue(cached):
     return job
 
 
-def test_the_step_resumes_without_a_request_for_a_pack(uncached):
+def test_the_step_resumes_from_the_prefetched_packs(uncached):
     site = uncached.site
     job = requeue(uncached)
-    uncached.store.hold(rb"GET \S*/packs/")
-    try:
-        (site.home / "go.log").touch()
-        site.wait_counting(job, "train0")
-    finally:
-        uncached.store.release()
+    (site.home / "go.log").touch()
+    site.wait_counting(job, "train0")
     site.wait("the packs are gone", lambda: not (prefetched(site, "n2") or prefetched(site, "n3")), 20)
     assert site.finish(job, "train") == ("COMPLETED", "0:0")
+    (record,) = site.site.path("n2", "/var/lib/cw-snapshot/operations").glob(
+        "*-restore-????????/operation.json"
+    )
+    sources = [
+        facts["source_bytes"] for facts in json.loads(record.read_text())["result"]["node_facts"].values()
+    ]
+    assert all(source["cache"] for source in sources)
+    assert sum(source["cache"] for source in sources) > 2 * sum(source["store"] for source in sources)
     (numbers,) = site.runs(job, "train0")
     assert numbers == list(range(len(numbers)))
 

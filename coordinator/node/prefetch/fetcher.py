@@ -41,6 +41,8 @@ _log = logging.getLogger("cw_snapshot.coordinator.node.prefetch.fetcher")
 _LEAST_THREADS = 4
 _MOST_THREADS = 32
 """Each holds one pack in memory."""
+_LEAST_SHARE = 0.25
+"""A pack of which a tree needs less is left to the restore, which reads only that part."""
 _POLL_SECONDS = 0.1
 _LAST_REQUESTS_SECONDS = 10.0
 """How long a restore waits at most for the packs that are under way when it begins."""
@@ -54,6 +56,7 @@ class WantedPack(NamedTuple):
 
 class TreeNeeds(NamedTuple):
     packs: list[WantedPack]
+    """Those of which it needs the most come first."""
     memory_bytes: int
     """What the restored tree will occupy."""
 
@@ -66,10 +69,11 @@ def _needs_of(tree: PrefetchedTree, question: PrefetchQuestion) -> TreeNeeds:
     reader = TreeReader(Repository.open(source, keys), ref)
     index, table = reader.locate()
     needed_bytes = np.bincount(table.pack, table.stored, len(index.packs))
+    shares = needed_bytes / np.array(index.pack_sizes)
     packs = [
-        WantedPack(layout.pack_name(digest), size, source)
-        for digest, size, needed in zip(index.packs, index.pack_sizes, needed_bytes, strict=True)
-        if 2 * needed > size  # of any other, the restore reads only its part
+        WantedPack(layout.pack_name(index.packs[number]), index.pack_sizes[number], source)
+        for number in np.argsort(-shares, kind="stable")
+        if shares[number] >= _LEAST_SHARE
     ]
     pages = sum(int(stream.extents["pages"].sum(dtype=np.int64)) for stream in reader.streams.values())
     return TreeNeeds(packs, pages * PAGE_SIZE)

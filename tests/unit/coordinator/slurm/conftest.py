@@ -11,3 +11,8 @@ def _fresh_agent(monkeypatch):
         for name, value in list(vars(module).items()):
             if isinstance(value, SingleFlightCache):
                 monkeypatch.setattr(module, name, SingleFlightCache())
+
+
+@pytest.fixture(autouse=True)
+def _no_prefetch(monkeypatch):
+    monkeypatch.setattr(on_begin, "_start_prefetcher", lambda *_: None)
