@@ -317,4 +317,6 @@ def test_peer_access(fault: str) -> None:
 def test_torchs_profiler(torch: str) -> None:
     steps = passed("--only=profiler", torch)
     assert steps["torch.profiler: a take is refused"]["facts"]["refusals"] == ["gpu-profiler"]
-    assert steps["torch.profiler: a forced take and restore"]["facts"]["result"].startswith("this driver")
+    forced = steps["torch.profiler: a forced take and restore"]["facts"]
+    assert forced["result"].startswith("it fails")
+    assert "lock CUDA_ERROR_NOT_SUPPORTED; the process is running" in forced["failure"]

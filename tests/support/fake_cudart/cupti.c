@@ -3,7 +3,12 @@
 
 static int attach(void)
 {
-	return !dlsym(dlopen("libcuda.so.1", RTLD_NOW), "cuDeviceGet");
+	void *driver = dlopen("libcuda.so.1", RTLD_NOW);
+	void (*tell_driver)(void) = (void (*)(void))dlsym(driver, "fake_process_profiled");
+
+	if (tell_driver) /* not every test's driver can checkpoint */
+		tell_driver();
+	return !dlsym(driver, "cuDeviceGet");
 }
 
 int cuptiSubscribe(void)

@@ -188,6 +188,14 @@ static void take_libc_locks(void)
 	dl_iterate_phdr(at_first, NULL);
 }
 
+static int is_profiled;
+
+/* CUPTI has attached. Driver 580.178.04 on an H200 refused to lock such a process. */
+__attribute__((visibility("default"))) void fake_process_profiled(void)
+{
+	is_profiled = 1;
+}
+
 static int obey(int call)
 {
 	static const int from[] = { -1, CU_PROCESS_STATE_RUNNING, CU_PROCESS_STATE_LOCKED,
@@ -211,6 +219,8 @@ static int obey(int call)
 	if (call)
 		take_libc_locks();
 	if (call == FAKE_LOCK) {
+		if (is_profiled)
+			return CUDA_ERROR_NOT_SUPPORTED;
 		find_nvml();
 		if (lock())
 			return CUDA_ERROR_NOT_READY;
