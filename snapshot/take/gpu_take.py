@@ -432,6 +432,12 @@ class GpuTreeTake(TreeTake):
         self._monitors.resume()
         if had_cuda:
             self._count_times_from_lock()
+            self.times.mark("went")
+
+    def stay_paused(self) -> None:
+        """Complete `times` instead of :meth:`release`, for a job that is going to be killed."""
+        if self._driver.pids:
+            self._count_times_from_lock()
 
     def _count_times_from_lock(self) -> None:
         """Shift `times`: the base class counts from SIGSTOP, but a GPU job's pause began at the lock."""
@@ -444,7 +450,6 @@ class GpuTreeTake(TreeTake):
             begin=self._pause_began_at,
             **marks,
             shadowed=seconds_before_stop + self.times.shadowed,
-            went=time.monotonic() - self._pause_began_at,
             locked=self._locked_at - self._pause_began_at,
             held=self._held_at - self._pause_began_at,
         )

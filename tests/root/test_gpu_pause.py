@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.cli.base.take_output import gpu_lines
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows import vm_flags
 from tests.support import fake_gpu
@@ -39,6 +40,15 @@ def test_no_nvidia_smi_and_no_page_walk(engine: Engine, command: list[str | Path
     calls = [line.split()[0] for line in whole_lines((tmp_path / "journal").read_text())]
     assert "nvidia-smi" in calls and "nvidia-smi" not in calls[calls.index("lock") :]
     assert report["criu"]["smaps_real"] == 0
+
+
+def test_a_stopped_jobs_times_include_the_copy(engine: Engine, command: list[str | Path]) -> None:
+    engine.job("gpus", command)
+    engine.wait_lines("gpus", 1)
+    times = engine.take("gpus", "--gpu", "--stop")["pause_parts_seconds"]
+    assert times["went"] == 0 < times["locked"] < times["held"] < times["stopped"] < times["shadowed"]
+    (line,) = gpu_lines(times, kept=False)
+    assert "to the host" in line and "back" not in line
 
 
 @pytest.mark.slow

@@ -127,7 +127,9 @@ class GpuTakeParticipant(TakeParticipant):
         return {}
 
     def _release(self) -> PauseEndResult:
-        if not self._request.stop:
+        if self._request.stop:
+            self._with_gpus.stay_paused()
+        else:
             self._with_gpus.release()
         return self._pause_over()
 

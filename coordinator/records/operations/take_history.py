@@ -122,7 +122,8 @@ def _pause_ratio(result: TreeReportJson) -> float | None:
 def _gpu_seconds_per_byte(result: TreeReportJson) -> float | None:
     times = result.get("pause_parts_seconds", {})
     nbytes = result["predicted"].get("gpu_bytes") if result["predicted"] else None
-    if not nbytes or not {"held", "went"} <= times.keys():
+    # After a take with --stop, `went` is 0: nothing was copied back.
+    if not nbytes or "held" not in times or not times.get("went"):
         return None
     to_host_seconds = times["held"] - times["locked"]
     back_on_gpu_at = times.get("released", times["went"])

@@ -257,7 +257,7 @@ def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
         durations = []
         begin = 0.0
         for step, step_label in label_by_step.items():
-            if step in times:
+            if times.get(step):  # a stopped job's `went` is 0
                 durations.append(f"{seconds_text(times[step] - begin)} {step_label}")
                 begin = times[step]
         yield ", ".join(durations)
@@ -280,8 +280,7 @@ def _print_cluster_report(report: TakeReport) -> None:
     pause = "was stopped" if report.pause_seconds is None else f"paused {seconds_text(report.pause_seconds)}"
     nodes = "1 node" if len(report.nodes) == 1 else f"{len(report.nodes)} nodes"
     click.echo(f"{report.snapshot}: job {shown_name(report.job)} on {nodes} {pause}")
-    # `went` is the moment at which a node's tree ran again.
-    slowest = max(report.node_times.values(), key=lambda times: times.get("went", 0.0))
+    slowest = max(report.node_times.values(), key=lambda times: max(times.values(), default=0.0))
     for line in gpu_lines(slowest, kept=report.communicators == "kept"):
         click.echo(f"  {line}")
     seen = size_text(report.pages["seen_bytes"])

@@ -132,6 +132,19 @@ def test_how_fast_gpu_memory_was_copied(tmp_path: Path) -> None:
     assert found.source.startswith("assumed"), "a small take"
 
 
+def test_a_stopped_job_gives_no_rate_for_both_copies(tmp_path: Path) -> None:
+    result = {
+        "pause_seconds": None,
+        "pause_parts_seconds": {"locked": 1.0, "held": 4.0, "shadowed": 4.5, "went": 0.0},
+        "predicted": {"pause_seconds": 5.0, "rates": {"pause_factor": 1.0}, "gpu_bytes": 10**9},
+        "pages": {"seen_bytes": 7, "stored_bytes": 3},
+        "store_seconds": 1.5,
+    }
+    record = {"kind": "take", "outcome": "ok", "job": "a", "repository": "/r", "result": result}
+    write(tmp_path, "1-take-a", record)
+    assert [take.gpu_pace for take in past_takes(tmp_path)] == [None]
+
+
 def test_what_nccl_added_to_a_pause_is_expected_again_of_that_job(tmp_path: Path) -> None:
     parts = {"cut": 1, "down": 2, "locked": 3, "held": 4, "shadowed": 5, "released": 6, "went": 26}
     result = {
