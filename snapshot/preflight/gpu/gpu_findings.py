@@ -4,8 +4,8 @@ A take copies the job's GPU memory to the host: either into the job's own proces
 are in-memory files of ours (snapshot/gpu/arenas.py). "Our library" is libcwnccl.so, which `run --gpu`
 preloads into the job.
 
-Sources: NVIDIA/cuda-checkpoint's README and issues, and users' measurements with drivers 580 and 595; we have
-not seen a real driver ourselves (docs/guides/gpu.md).
+Sources: NVIDIA/cuda-checkpoint's README and issues, and users' measurements with drivers 580 and 595. We have
+seen only driver 580, on one GPU (docs/reference/platforms.md).
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def findings(
         Finding(
             "gpu-untested",
             Severity.WARNING,
-            "GPU support was tested with a stand-in for the driver only; the job may be lost",
+            "GPU support has run on only one real GPU, with one rank; the job may be lost",
             fix="keep an earlier snapshot or a checkpoint that the job has written itself",
         )
     )

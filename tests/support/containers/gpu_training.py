@@ -38,7 +38,7 @@ class Training(Pods):
     def warnings(self) -> list[str]:
         """Ours, but for the one that every take on GPUs gives. A healthy job gets no other."""
         lines = re.findall(r"cw-standby: .*(?:warning|note).*", "\n".join(self.logs()))
-        return [line for line in lines if "tested with a stand-in" not in line]
+        return [line for line in lines if "only one real GPU" not in line]
 
     def wait_steps(self, more: int) -> None:
         def done() -> bool:
