@@ -296,8 +296,10 @@ def run_workers(
     threads: int,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
-    """Process `items` in `threads` threads. Raise the first failure once all threads have exited."""
-    channel = WorkQueue(monitor, items)
+    """Process `items` in up to `threads` threads. Raise the first failure once all have exited."""
+    tasks = list(items)
+    threads = min(threads, len(tasks) or 1)
+    channel = WorkQueue(monitor, tasks)
     channel.close()
     workers = WorkerPool(monitor, channel, worker, name=name, threads=threads, worker_init=worker_init)
     try:

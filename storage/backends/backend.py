@@ -28,14 +28,20 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from cw_snapshot.errors import InternalError
+from cw_snapshot.storage.errors import ObjectMissingError
 from cw_snapshot.storage.pages import Bytes
 
 REQUEST_THREADS = 8
 """Number of threads that fetch small objects in parallel. They mostly wait for the store."""
+MANY_REQUEST_THREADS = 32
+"""The same, for thousands of objects whose memory is small or bounded. At a round trip of 25 ms, so many keep
+the interpreter busy.
+"""
+_BYTES_IN_FLIGHT = 8 << 20
 
 WHOLE_PACK = 40 << 20
 """A `Backend.read_size` that covers a pack of the usual size, for stores whose requests are costly."""
@@ -43,6 +49,11 @@ WHOLE_PACK = 40 << 20
 _PART = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 _NAME = re.compile(rf"{_PART}(?:/{_PART}){{0,7}}", re.ASCII)
 _PREFIX = re.compile(rf"(?:{_PART}/){{0,7}}", re.ASCII)
+
+
+def threads_for(sizes: Iterable[int]) -> int:
+    """Return how many objects of these sizes, in bytes, may be read and decoded at once."""
+    return max(1, min(MANY_REQUEST_THREADS, _BYTES_IN_FLIGHT // max([1, *sizes])))
 
 
 def is_name(name: str) -> bool:
@@ -118,6 +129,16 @@ class Backend(ABC):
         `buffer`, which saves the kernel from providing new pages for each read.
         """
         return self.get_range(name, offset, len(buffer))
+
+    def get_whole(self, name: str, limit: int) -> Bytes | int:
+        """Return the object. If it has more than `limit` bytes, read none of them, and return its size.
+
+        :raises ObjectMissingError: there is no such object.
+        """
+        size = self.head(name)
+        if size is None:
+            raise ObjectMissingError(name=name, store=self.location)
+        return size if size > limit else self.get_range(name, 0, size)
 
     @property
     def read_size(self) -> int:

@@ -10,7 +10,7 @@ import re
 from blake3 import blake3
 
 from cw_snapshot.storage.backends.backend import Backend
-from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
+from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.pages import Bytes
 
 CONFIG = "config"
@@ -133,12 +133,10 @@ def read_whole(backend: Backend, name: str, *, limit: int, damaged: type[Integri
     """Read the whole object `name`. If it is larger than `limit` bytes, do not read it, and raise an error of
     the class `damaged`.
     """
-    size = backend.head(name)
-    if size is None:
-        raise ObjectMissingError(name=name, store=backend.location)
-    if size > limit:
-        raise damaged(name=name, what=f"it has {size} bytes, more than the {limit} allowed")
-    return bytes(backend.get_range(name, 0, size))
+    data = backend.get_whole(name, limit)
+    if isinstance(data, int):
+        raise damaged(name=name, what=f"it has {data} bytes, more than the {limit} allowed")
+    return bytes(data)
 
 
 def read_verified(backend: Backend, name: str, *, limit: int, damaged: type[IntegrityError]) -> bytes:

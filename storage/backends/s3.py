@@ -135,6 +135,12 @@ class S3Backend(Backend):
     def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
         return self._get_exactly(name, offset, len(buffer), buffer)
 
+    def get_whole(self, name: str, limit: int) -> Bytes | int:
+        data = self._retry(lambda: self._requests.get_whole(name, limit))
+        if data is None:
+            raise ObjectMissingError(name=name, store=self.location)
+        return data
+
     @property
     def read_size(self) -> int:
         return WHOLE_PACK

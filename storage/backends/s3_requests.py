@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
-
-import numpy as np
 
 from cw_snapshot.storage.backends.backend import check_name
 from cw_snapshot.storage.backends.clouds import google_s3
@@ -97,20 +95,39 @@ class S3Requests:
         if offset or length is not None:
             last_byte = "" if length is None else offset + length - 1
             range_argument["Range"] = f"bytes={offset}-{last_byte}"
+        answer = self._begin_get(name, **range_argument)
+        if answer is None:
+            return None
+        data = self._body(answer, name, length, buffer)
+        if "ContentRange" not in answer:  # some servers don't know ranges
+            data = data[offset:][:length]
+        return data
+
+    def get_whole(self, name: str, limit: int) -> Bytes | int | None:
+        """Send one GET. Return None if there is no such object, and only its size if that exceeds `limit`."""
+        answer = self._begin_get(name)
+        if answer is None:
+            return None
+        with closing(answer["Body"]):
+            size = self._size(answer, name)
+            return size if size > limit else self._body(answer, name, None, None)
+
+    def _begin_get(self, name: str, **range_argument: str) -> Any:
+        """Return the response to a GET with its body unread, or None if there is nothing to read."""
         try:
-            answer = self._request(
+            return self._request(
                 "get", name, self.clients.general.get_object, Key=self._key(name), **range_argument
             )
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT | BEYOND_END:
                 return None
             raise
+
+    def _body(self, answer: Any, name: str, length: int | None, buffer: memoryview | None) -> Bytes:
         with self._translating_errors(f"get {name}"):
             data = _read_body(answer["Body"], answer.get("ContentLength", 0), length, buffer)
         if len(data) != self._size(answer, name):
             raise self._truncated_response(name)
-        if "ContentRange" not in answer:  # some servers don't know ranges
-            data = data[offset:][:length]
         return data
 
     def head(self, name: str) -> int:
@@ -218,6 +235,7 @@ def _read_body(
     is_large_range = size == requested_size and size >= _LARGE_BODY
     if not is_large_range:
         return body.read()
+    import numpy as np  # late: a command that reads only commits starts sooner without it
 
     data = buffer or np.empty(size, np.uint8).data
     target = np.frombuffer(data, np.uint8)

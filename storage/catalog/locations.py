@@ -27,13 +27,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.backend import MANY_REQUEST_THREADS, Backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
 
-_HEAD_THREADS = 32
 _HEADS_PER_THREAD = 8
 """The fewest requests for which another thread is started."""
 
@@ -48,7 +47,7 @@ def read_locations(repository: Repository, digest: str) -> list[IndexedPack]:
 
 def object_sizes(backend: Backend, names: Sequence[str]) -> list[int | None]:
     """Return the size of each object in bytes, or None if it is missing. Asks the store in parallel."""
-    threads = min(_HEAD_THREADS, len(names) // _HEADS_PER_THREAD)
+    threads = min(MANY_REQUEST_THREADS, len(names) // _HEADS_PER_THREAD)
     if threads < 2:
         return [backend.head(name) for name in names]
     pool = ThreadPoolExecutor(threads, "cw-head")

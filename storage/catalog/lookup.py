@@ -53,6 +53,14 @@ def find_snapshot(catalog: _SnapshotCatalog, token: str, *, by_job: bool) -> Sna
     raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged])
 
 
+def find_checkpoint(catalog: _SnapshotCatalog, token: str) -> SnapshotRef:
+    """As `find_snapshot`, but the name of a series wins. No checkpoint has a name of its own, and the search
+    for one reads every commit of the repository.
+    """
+    is_series = bool(_refs_under(catalog, token))
+    return find_snapshot(catalog, LATEST + token if is_series else token, by_job=True)
+
+
 def _latest(catalog: _SnapshotCatalog, token: str, *, may_guess: bool = True) -> SnapshotRef:
     """Return the job's newest snapshot that is not marked as bad, or its newest if all are.
 

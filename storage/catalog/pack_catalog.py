@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, TypeVar
 
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend, StoredObject
+from cw_snapshot.storage.backends.backend import MANY_REQUEST_THREADS, REQUEST_THREADS, Backend, StoredObject
 from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.catalog.trash import TrashEntry, marked_among, read_trash
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
@@ -40,6 +40,16 @@ INDEX_BATCH = 8 << 20
 
 OnDamage = Callable[[IntegrityError], None]
 _Catalog = TypeVar("_Catalog", bound="PackCatalog")
+
+
+def pack_sizes(listing: Iterable[StoredObject]) -> dict[str, int]:
+    """Return the size in bytes of every pack among these objects, by digest."""
+    packs = {}
+    for listed in listing:
+        digest = layout.digest_of(listed.name)
+        if digest is not None and listed.name == layout.pack_name(digest):
+            packs[digest] = listed.size
+    return packs
 
 
 class PackCatalog:
@@ -142,12 +152,7 @@ class PackCatalog:
 
     def list_packs(self) -> dict[str, int]:
         """Return the size in bytes of every pack, by digest."""
-        packs = {}
-        for listed in self.list_objects(layout.PACKS):
-            digest = layout.digest_of(listed.name)
-            if digest is not None and listed.name == layout.pack_name(digest):
-                packs[digest] = listed.size
-        return packs
+        return pack_sizes(self.list_objects(layout.PACKS))
 
     def load_index(
         self, on_damage: OnDamage | None = None, trash: Iterable[TrashEntry] | None = None
@@ -229,7 +234,7 @@ class PackCatalog:
         def read_all(keys: Sequence[str]) -> list[list[IndexedPack] | IntegrityError]:
             if len(keys) == 1:
                 return [read(keys[0])]
-            pool = ThreadPoolExecutor(REQUEST_THREADS)
+            pool = ThreadPoolExecutor(REQUEST_THREADS if math.isinf(batch_bytes) else MANY_REQUEST_THREADS)
             try:
                 return list(pool.map(read, keys))
             finally:

@@ -18,7 +18,7 @@ from typing import Any
 
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend, StoredObject
+from cw_snapshot.storage.backends.backend import MANY_REQUEST_THREADS, Backend, StoredObject
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.folder_notes import note_name
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
@@ -150,11 +150,14 @@ class Repository(PackCatalog):
 
         :raises RepositoryNotFoundError: there is no repository.
         """
-        if backend.head(layout.CONFIG) is None:
+        try:
+            return layout.read_whole(
+                backend, layout.CONFIG, limit=_MAX_CONFIG_SIZE, damaged=ConfigDamagedError
+            )
+        except ObjectMissingError:
             with suppress(ObjectMissingError):
                 backend.get_range(layout.CONFIG)  # only to raise a better error if the bucket is missing
-            raise RepositoryNotFoundError(store=backend.location)
-        return layout.read_whole(backend, layout.CONFIG, limit=_MAX_CONFIG_SIZE, damaged=ConfigDamagedError)
+            raise RepositoryNotFoundError(store=backend.location) from None
 
     def commit(
         self,
@@ -320,7 +323,7 @@ class Repository(PackCatalog):
             except IntegrityError as error:
                 return error
 
-        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+        with ThreadPoolExecutor(MANY_REQUEST_THREADS) as pool:
             return list(pool.map(read, refs))
 
     def find(self, token: str, *, by_job: bool = True) -> SnapshotRef:

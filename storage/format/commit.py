@@ -17,6 +17,7 @@ import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
+from functools import lru_cache
 from typing import Annotated, Any
 
 from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, checked
@@ -168,6 +169,7 @@ def check_identity(kind: str, value: str, longest: int = MAX_IDENTITY_LENGTH) ->
         raise BadIdentityError(kind=kind, value=value[:200], longest=longest)
 
 
+@lru_cache(4096)  # each commit of a job lists up to 256 of the others
 def is_snapshot_id(text: str) -> bool:
     if not _SNAPSHOT_ID.fullmatch(text):
         return False

@@ -297,14 +297,14 @@ def read_footer(
 
 def _read_header(backend: Backend, name: str, cipher: RepositoryCipher) -> PackCipher:
     """Read and validate a pack's header, and return the pack's cipher."""
-    magic, version, _ = _HEADER.unpack(backend.get_range(name, 0, HEADER_SIZE))
+    start = bytes(backend.get_range(name, 0, HEADER_SIZE + (SALT_SIZE if cipher.encrypts else 0)))
+    magic, version, _ = _HEADER.unpack_from(start)
     if magic != _MAGIC:
         raise PackDamagedError(name=name, what="it does not begin like a pack")
     supported = ENCRYPTED_VERSION if cipher.encrypts else VERSION
     if version != supported:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
-    salt = bytes(backend.get_range(name, HEADER_SIZE, SALT_SIZE)) if cipher.encrypts else b""
-    return cipher.for_pack(salt)
+    return cipher.for_pack(start[HEADER_SIZE:])
 
 
 def parse_trailer(data: Bytes, name: str, size: int, cipher: PackCipher) -> int:

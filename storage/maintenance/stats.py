@@ -7,9 +7,11 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from cw_snapshot.storage.backends.backend import MANY_REQUEST_THREADS
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.owners import owner_of_commit
+from cw_snapshot.storage.catalog.pack_catalog import pack_sizes
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import SnapshotRef
@@ -59,7 +61,7 @@ class RepositoryStats:
 def measure_repository(repository: Repository, *, threads: int) -> RepositoryStats:
     """Read all manifests, and compute the space usage of each job and of the whole repository."""
     refs = repository.list_snapshots()  # before the packs, which then include all that they need
-    sizes = repository.list_packs()
+    sizes, object_bytes = _list_everything(repository)
     marked = trash.named_packs(trash.read_trash(repository.backend, repository.cipher))
     packs = StoredPacks(repository, marked, sizes)
     problems: list[IntegrityError] = []
@@ -108,7 +110,7 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
         if tree.sharers or tree_counts[ref] == len(tree.commit.nodes):
             del snapshot_chunks[ref]
 
-    scan_usage(refs, packs, add, threads=threads)
+    scan_usage(refs, packs, add, threads=max(threads, MANY_REQUEST_THREADS))
     for job, count in Counter(ref.job for ref in tree_counts).items():
         jobs[job] = replace(jobs[job], snapshots=count)
     # Garbage is a pack's size less its needed chunks. A header and footer are no garbage, so the size of an
@@ -118,7 +120,6 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
             if pack.digest in sizes:
                 sizes[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64))
     garbage = sum(size - all_chunks.stored_in(digest) for digest, size in sizes.items())
-    object_bytes = sum(listed.size for listed in repository.backend.list(""))
     return RepositoryStats(
         total=SpaceUsage(
             snapshots=sum(usage.snapshots for usage in jobs.values()),
@@ -137,6 +138,16 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
             Counter({owner: marks.stored_bytes for owner, marks in owner_chunks.items()}).most_common()
         ),
     )
+
+
+def _list_everything(repository: Repository) -> tuple[dict[str, int], int]:
+    """Return the size of each pack by digest, and that of all objects. One listing serves both."""
+    sizes: dict[str, int] = {}
+    object_bytes = 0
+    for listed in repository.backend.list(""):
+        sizes |= pack_sizes([listed])
+        object_bytes += listed.size
+    return sizes, object_bytes
 
 
 def _sizes(tree: TreeUsage) -> tuple[int, int]:

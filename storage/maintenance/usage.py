@@ -13,6 +13,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
+from functools import partial
+from typing import TypeVar
 
 import numpy as np
 
@@ -44,6 +46,8 @@ passes, and about 250 bytes each.
 """
 _SMALL_GROUP = 1 << 20
 """The size in bytes of a group's manifests up to which it is read in parallel with other groups."""
+_COMMITS_OF_THREAD = 8
+_T = TypeVar("_T")
 
 
 def scan_usage(
@@ -64,10 +68,17 @@ def scan_usage(
     :param on_damage: called with the errors of locations and index objects, which harm no snapshot.
     """
     scan = _Scan(packs, on_tree, on_damage)
-    run_workers(PipelineMonitor(), refs, lambda: scan.scan_snapshot, name="cw-survey", threads=threads)
-    run_workers(
-        PipelineMonitor(), scan.shared_groups(), lambda: scan.scan_group, name="cw-survey", threads=threads
-    )
+
+    def run(tasks: Sequence[_T], work: Callable[[_T], None]) -> None:
+        run_workers(PipelineMonitor(), tasks, lambda: work, name="cw-survey", threads=threads)
+
+    # The groups of one snapshot are scanned in parallel too. So a few commits are read first.
+    at_once = _COMMITS_OF_THREAD * threads
+    for first in range(0, len(refs), at_once):
+        groups: list[list[_Tree]] = []
+        run(refs[first : first + at_once], partial(scan.add_groups, groups))
+        run(groups, scan.scan_group)
+    run(scan.shared_groups(), scan.scan_group)
     scan.search_index()
     return scan.deleted
 
@@ -97,8 +108,8 @@ class _Scan:
         self._shared: dict[ManifestRef, tuple[Commit, NodeManifest, list[SnapshotRef]]] = {}
         """For each tree of weights: the first commit that named it, its entry there, and the later ones."""
 
-    def scan_snapshot(self, ref: SnapshotRef) -> None:
-        """Scan the trees of one snapshot. Trees of weights are only put aside, for `shared_groups`."""
+    def add_groups(self, groups: list[list[_Tree]], ref: SnapshotRef) -> None:
+        """Add a snapshot's trees to `groups`. Trees of weights are only put aside, for `shared_groups`."""
         try:
             commit = self._repository.read_commit(ref)
         except SnapshotNotFoundError:
@@ -108,8 +119,7 @@ class _Scan:
             self._report(ref, error)
             return
         if kind_of(commit) is not EntryKind.WEIGHTS:
-            for group in _in_groups((commit, node, ()) for node in commit.nodes):
-                self.scan_group(group)
+            groups.extend(_in_groups((commit, node, ()) for node in commit.nodes))
             return
         with self._lock:
             for manifest, node in {node.ref: node for node in commit.nodes}.items():
@@ -120,7 +130,7 @@ class _Scan:
                     self._shared[manifest] = commit, node, []
 
     def shared_groups(self) -> list[list[_Tree]]:
-        """Return the trees of weights that `scan_snapshot` has put aside, each once."""
+        """Return the trees of weights that `add_groups` has put aside, each once."""
         return _in_groups(self._shared.values())
 
     def scan_group(self, trees: Sequence[_Tree]) -> None:

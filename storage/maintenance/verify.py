@@ -18,9 +18,11 @@ would fail, and `lost` if no repair can change that.
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import TypeVar
 
@@ -28,6 +30,7 @@ import numpy as np
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import MANY_REQUEST_THREADS, REQUEST_THREADS, threads_for
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.locations import read_locations
@@ -45,7 +48,7 @@ from cw_snapshot.storage.errors import (
 from cw_snapshot.storage.format.chunk_ids import id_hex
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, folders_of
 from cw_snapshot.storage.format.index import IndexedPack
-from cw_snapshot.storage.format.packs import read_footer
+from cw_snapshot.storage.format.packs import ENTRY_SIZE, read_footer
 from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks, EntryMask, table_of
 from cw_snapshot.storage.maintenance.chunk_sample import VerifiedSample
 from cw_snapshot.storage.maintenance.index_pass import IndexPass
@@ -124,7 +127,7 @@ def verify_snapshot(
     worker_init: Callable[[], None] | None = None,
     limits: ReadLimits | None = None,
 ) -> VerifyResult:
-    """Verify commit, manifests, locations, own index objects, packs and chunks of `ref`, one tree at a time.
+    """Verify commit, manifests, locations, own index objects, packs and chunks of `ref`.
 
     :param share: the part of the chunks to read back, from 0.0 (presence only) to 1.0.
     :param seed: selects the sample; another seed reads other chunks.
@@ -143,7 +146,11 @@ def verify_snapshot(
     entries = trash.read_trash(repository.backend, repository.cipher, folders=folders_of(commit.nodes))
     packs = StoredPacks(repository, trash.named_packs(entries))
     scan_usage(
-        [ref], packs, lambda _, tree: verification.add_tree(tree), threads=1, on_damage=verification.report
+        [ref],
+        packs,
+        lambda _, tree: verification.add_tree(tree),
+        threads=REQUEST_THREADS,  # no more, since each asks for its packs with many threads of its own
+        on_damage=verification.report,
     )
     if verification.manifests < len(commit.nodes):
         _raise_if_deleted(repository, ref, verification)
@@ -203,8 +210,8 @@ class Verification:
 
         # From the check of the trees.
         self.manifests = 0
-        self._locations: dict[str, None] = {}
-        """An ordered set: the digests of the locations in which needed chunks were found."""
+        self._locations = Counter[str]()
+        """By the digest of the locations in which needed chunks were found, how many those packs have."""
         self.needed = ChunkMarks()
         """The set of stored chunks that the checked trees need. Iterating gives their packs' digests."""
         self.lost_packs: set[str] = set()
@@ -252,13 +259,18 @@ class Verification:
 
     def check_indexes(self, commit: Commit) -> None:
         """Check the index objects that were written for a snapshot, unless a prune has merged them."""
-        for key in self._repository.index_keys(dict.fromkeys(commit.indexes), folders_of(commit.nodes)):
+
+        def check(key: str) -> None:
             try:
                 self._repository.read_index(key)
             except ObjectMissingError:
-                continue
+                return
             except IntegrityError as problem:
                 self.report(problem)
+
+        keys = self._repository.index_keys(dict.fromkeys(commit.indexes), folders_of(commit.nodes))
+        # A tree's index object is about as large as its manifest.
+        self._run_parallel(keys, check, PipelineMonitor(), threads_for(node.size for node in commit.nodes))
 
     def add_tree(self, tree: TreeUsage | IntegrityError) -> list[IntegrityError]:
         """Add a tree's chunks to `needed`, compare their lengths with its manifest, and record and return its
@@ -287,7 +299,7 @@ class Verification:
             self.needed.add(use.pack, use.entries)
             raw_sizes[use.numbers] = use.pack.entries["raw"][use.entries]
             if use.locations:
-                self._locations[use.locations] = None
+                self._locations[use.locations] += len(use.pack.entries)
         extents = [stream.extents for stream in manifest.streams.values()]
         wrong_chunk = find_wrong_length(extents, np.flatnonzero(raw_sizes), raw_sizes)
         if wrong_chunk is not None:
@@ -296,10 +308,20 @@ class Verification:
         return []
 
     def read_locations(self) -> Iterator[list[IndexedPack]]:
-        """Yield the packs of each locations object in which a needed chunk was found."""
-        for digest in self._locations:
+        """Yield the packs of the locations in which a needed chunk was found. Small ones come together."""
+
+        def read(packs: dict[str, IndexedPack], digest: str) -> None:
             with suppress(IntegrityError):  # its snapshot was deleted meanwhile
-                yield read_locations(self._repository, digest)
+                packs.update({pack.digest: pack for pack in read_locations(self._repository, digest)})
+
+        digests = sorted(self._locations)
+        at_once = threads_for(ENTRY_SIZE * count for count in self._locations.values())
+        for first in range(0, len(digests), at_once):
+            packs: dict[str, IndexedPack] = {}
+            self._run_parallel(
+                digests[first : first + at_once], partial(read, packs), PipelineMonitor(), at_once
+            )
+            yield [packs[digest] for digest in sorted(packs)]  # so that a seed selects the same chunks
 
     def check_packs(self, packs: Sequence[IndexedPack], masks: Sequence[EntryMask]) -> None:
         """Check that the footers of these packs agree with the index or locations that list them, and read
@@ -307,7 +329,9 @@ class Verification:
         """
         if not packs:
             return
-        self._run_parallel(packs, self._check_footer, PipelineMonitor())
+        self._run_parallel(
+            packs, self._check_footer, PipelineMonitor(), max(self._threads, MANY_REQUEST_THREADS)
+        )
         self.packs_checked += len(packs)
         self.sample.read_share_of(packs, table_of(packs, masks))
 
@@ -323,12 +347,14 @@ class Verification:
             what = "the list of chunks in its footer differs from the repository's index"
             self.report(PackDamagedError(name=name, what=what), harms=False)
 
-    def _run_parallel(self, tasks: Sequence[T], work: Callable[[T], None], monitor: PipelineMonitor) -> None:
+    def _run_parallel(
+        self, tasks: Sequence[T], work: Callable[[T], None], monitor: PipelineMonitor, threads: int = 0
+    ) -> None:
         run_workers(
             monitor,
             tasks,
             lambda: work,
             name="cw-verify",
-            threads=self._threads,
+            threads=threads or self._threads,
             worker_init=self._worker_init,
         )

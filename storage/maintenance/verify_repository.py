@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import MANY_REQUEST_THREADS
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keyring import Keyring
@@ -72,6 +73,7 @@ def verify_repository(
     _check_spare_config(repository)
     intact = dict.fromkeys(refs, True)
     lost: set[SnapshotRef] = set()
+    scan_threads = max(threads, MANY_REQUEST_THREADS)
 
     def check_tree(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
         problems = verification.add_tree(tree)
@@ -92,11 +94,11 @@ def verify_repository(
                 if sample.lost_chunks.mask(use.pack)[use.entries].any():
                     lost.update(tree.entries)
 
-    scan_usage(refs, packs, check_tree, threads=threads, on_damage=verification.report)
+    scan_usage(refs, packs, check_tree, threads=scan_threads, on_damage=verification.report)
     _check_all_packs(verification, packs)
     if sample.unreadable:
         # A second scan finds the snapshots that need the unreadable chunks.
-        scan_usage(refs, packs, note_unreadable_chunks, threads=threads)
+        scan_usage(refs, packs, note_unreadable_chunks, threads=scan_threads)
     # A training frees the data of the checkpoints that it deletes at once, perhaps while we read them.
     for ref in [ref for ref, is_intact in intact.items() if not is_intact]:
         if repository.backend.head(ref.name) is None:

@@ -75,10 +75,11 @@ def export_command(
     cw-snapshot checkpoint export llama.checkpoints:step-500 step-500.pt --to torch
     cw-snapshot checkpoint export llama.checkpoints llama-tuned --to pretrained --files llama
     """
+    from cw_snapshot.storage.catalog.lookup import find_checkpoint
     from cw_snapshot.tensors.exchange.exporting import export_checkpoint
 
     repository = context.repository()
-    ref = repository.find(checkpoint)
+    ref = find_checkpoint(repository, checkpoint)
     target = absolute(path)
     with (
         audit.on_repository(context.settings, "checkpoint-export", repository, ref, to=target),

@@ -97,6 +97,8 @@ def test_no_more_than_one_tree_is_searched_at_a_time(
         sizes.append(len(index))
 
     monkeypatch.setattr(ChunkIndex, "__init__", counted)
+    # Only small trees are read together. Make these large.
+    monkeypatch.setattr("cw_snapshot.storage.backends.backend._BYTES_IN_FLIGHT", 2000)
     run_prune(repository)
     measure_repository(repository, threads=2)
     assert verify_snapshot(repository, made.ref, threads=2).ok
