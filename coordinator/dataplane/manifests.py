@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from cw_snapshot.snapshot.files.take.required_paths import closed_files_of
 from cw_snapshot.snapshot.images.metadata.schema import CONTAINER_SCHEMA, SCHEMA, find_problem
 from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
-from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS, threads_for
 from cw_snapshot.storage.backends.layout import manifest_name
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
@@ -74,7 +74,7 @@ def metadata_of_tree(repository: Repository, ref: ManifestRef) -> TreeMetadata:
 
 def metadata_of_trees(repository: Repository, commit: Commit) -> list[TreeMetadata]:
     """Return the validated metadata of each tree of a snapshot. Raises what `open_tree` does."""
-    pool = ThreadPoolExecutor(REQUEST_THREADS)
+    pool = ThreadPoolExecutor(max(REQUEST_THREADS, threads_for(node.size for node in commit.nodes)))
     try:
         return list(pool.map(lambda node: metadata_of_tree(repository, node.ref), commit.nodes))
     finally:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import TYPE_CHECKING, TypedDict
 
 import numpy as np
 
-from cw_snapshot.coordinator.dataplane.manifests import open_tree
+from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees, open_tree
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.redaction import Redactor
 from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.snapshot.tree_metadata import (
@@ -17,8 +19,9 @@ from cw_snapshot.snapshot.tree_metadata import (
     StdioJson,
     as_tree_metadata,
 )
+from cw_snapshot.storage.backends.backend import threads_for
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.format.commit import Commit, NodeManifest
 from cw_snapshot.storage.format.manifest import ZERO, ManifestStream
 from cw_snapshot.storage.read.reader import TreeReader
 
@@ -51,15 +54,49 @@ class ShownTree(_ContainerChanges):
     communicators: str | None
 
 
-def tree_documents(repository: Repository, commit: Commit, redactor: Redactor | None) -> dict[str, ShownTree]:
-    """Describe every tree of a snapshot. The key is the node's name, plus the tree's number if a node had
-    several.
+def _nodes_by_name(commit: Commit) -> dict[str, NodeManifest]:
+    """The key is the node's name, plus the tree's number if a node had several."""
+    return dict(zip(participant_names([node.node for node in commit.nodes]), commit.nodes, strict=True))
+
+
+def tree_documents(
+    repository: Repository, commit: Commit, redactor: Redactor | None, only: Container[str] | None = None
+) -> dict[str, ShownTree]:
+    """Describe the trees of a snapshot by their names: all, or `only` these."""
+    nodes = {name: node for name, node in _nodes_by_name(commit).items() if only is None or name in only}
+    names = list(nodes)
+    at_once = threads_for(node.size for node in nodes.values())
+    documents = {}
+    with runtime.thread_pool(at_once) as pool:
+        for first in range(0, len(names), at_once):
+            batch = names[first : first + at_once]
+            readers = pool.map(lambda name: open_tree(repository, nodes[name].ref), batch)
+            for name, reader in zip(batch, readers, strict=True):
+                documents[name] = tree_document(reader, redactor)
+    return documents
+
+
+def alike_trees(repository: Repository, commit: Commit, redactor: Redactor | None) -> list[list[str]]:
+    """Return the names of the trees, grouped by kernel, criu and programs, with the largest group first.
+
+    Only metadata is read. A manifest grows with its tree's memory, to 20 MB for a node with eight GPUs.
+
+    :param redactor: learns the secrets of all trees, since one that is shown may repeat another's.
     """
-    names = participant_names([node.node for node in commit.nodes])
-    return {
-        name: tree_document(open_tree(repository, node.ref), redactor)
-        for name, node in zip(names, commit.nodes, strict=True)
-    }
+    groups: dict[object, list[str]] = {}
+    variables: set[str] = set()
+    command_lines: set[tuple[str, ...]] = set()
+    for name, tree in zip(_nodes_by_name(commit), metadata_of_trees(repository, commit), strict=True):
+        programs = sorted(process.get("comm", "") for process in tree["processes"])
+        groups.setdefault((tree["platform"]["kernel"], tree["platform"]["criu"], *programs), []).append(name)
+        for process in tree["processes"]:
+            variables.update(process.get("environment", ()))
+            command_lines.add(tuple(process.get("cmdline", ())))
+    if redactor:
+        redactor.environment(variables)
+        for words in command_lines:
+            redactor.arguments(words)
+    return sorted(groups.values(), key=len, reverse=True)
 
 
 def memory_of(stream: ManifestStream | None) -> ProcessMemoryJson:

@@ -66,6 +66,8 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
         earlier = (pending.snapshot for pending in cached_commits if precedes(pending, commit))
         return replace(commit, before=(*commit.before, *earlier))
 
+    if not cached_commits:
+        return in_order(durable, runtime.now())
     originals = {commit.ref: commit for commit in (*durable, *cached_commits)}
     return [
         originals[commit.ref]

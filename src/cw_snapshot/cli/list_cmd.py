@@ -247,14 +247,15 @@ def list_command(context: CommandContext, job: str | None) -> int:
         if tensor_rows:
             print_table(_TENSOR_HEADS, tensor_rows)
 
+    described = commits if context.wants_document else []  # hiding secrets is slow
     document = {
         "snapshots": [
             describe(commit, pinned=commit.ref in pinned, marked=commit.ref in bad)
-            for commit in commits
+            for commit in described
             if commit not in drafts
         ],
         "recoverable": [
-            describe(commit, pinned=False, marked=False) for commit in commits if commit in drafts
+            describe(commit, pinned=False, marked=False) for commit in described if commit in drafts
         ],
         "damaged": [error.message for error in damaged],
         "notes": notes,

@@ -81,14 +81,8 @@ def _print_tree(node: str, tree: ShownTree, *, environment: bool) -> None:
             click.echo(printable(f"  {socket['kind']} {socket['state']} {socket['local']}{peer}".rstrip()))
 
 
-def _print_trees(trees: Mapping[str, ShownTree], *, environment: bool) -> None:
-    """Print each tree. Of a large job, print one tree for each combination of kernel, criu and programs."""
-    alike: dict[object, list[str]] = {}
-    for node, tree in trees.items():
-        programs = sorted(process.get("comm", "") for process in tree["processes"])
-        kind = tree["platform"]["kernel"], tree["platform"]["criu"], *programs
-        alike.setdefault(kind if len(trees) > SPELLED_OUT else node, []).append(node)
-    groups = sorted(alike.values(), key=len, reverse=True)
+def _print_trees(trees: Mapping[str, ShownTree], groups: list[list[str]], *, environment: bool) -> None:
+    """Print the first tree of each of the first groups, and name the others."""
     for first, *others in groups[:SPELLED_OUT]:
         _print_tree(first, trees[first], environment=environment)
         if others:
@@ -144,7 +138,7 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
     cw-snapshot show 370007
     cw-snapshot show latest:llama
     """
-    from cw_snapshot.coordinator.admin.status.tree_document import tree_documents
+    from cw_snapshot.coordinator.admin.status.tree_document import alike_trees, tree_documents
     from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
     from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
     from cw_snapshot.storage.catalog.pins import is_pinned
@@ -159,7 +153,13 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
     with (
         audit.on_repository(context.settings, "reveal", repository, commit.ref) if secrets else nullcontext()
     ):
-        trees = tree_documents(repository, commit, None if secrets else Redactor())
+        redactor = None if secrets else Redactor()
+        # Of a large job, the text has only one tree of each kind.
+        is_abridged = len(commit.nodes) > SPELLED_OUT and not context.json
+        groups = alike_trees(repository, commit, redactor) if is_abridged else []
+        needs_all = context.wants_document or not is_abridged
+        printed = {group[0] for group in groups[:SPELLED_OUT]}
+        trees = tree_documents(repository, commit, redactor, None if needs_all else printed)
     for document in trees.values():
         _hide_net_key(document)
     labels = job_of(summary_of(commit)).get("labels", {})
@@ -176,7 +176,7 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
             click.echo(line)
         for line in choice.describe(shown_name(commit.job), labels):
             click.echo(printable(line))
-        _print_trees(trees, environment=environment)
+        _print_trees(trees, groups or [[name] for name in trees], environment=environment)
 
     description = describe(commit, pinned=pinned, marked=marked)
     context.answer("show", {**description, "gpu": choice.to_json(labels), "trees": trees}, text)

@@ -126,9 +126,10 @@ def test_a_restores_plan(capsys):
 
 def test_show_prints_one_tree_of_each_kind(capsys):
     usual = {"processes": [{"pid": 2, "parent": 1, "memory": {"data_bytes": 1}}], "files": [], "sockets": []}
-    trees = {node: {**usual, "platform": {"kernel": "6.8", "criu": "4.1"}} for node in NODES}
-    trees["gpu0042"]["platform"]["kernel"] = "5.15"
-    show_cmd._print_trees(trees, environment=False)
+    kernels = {"gpu0000": "6.8", "gpu0042": "5.15"}
+    trees = {node: {**usual, "platform": {"kernel": kernels[node], "criu": "4.1"}} for node in kernels}
+    groups = [[node for node in NODES if node != "gpu0042"], ["gpu0042"]]
+    show_cmd._print_trees(trees, groups, environment=False)
     assert_short(capsys.readouterr().out, "node gpu0000:", "gpu[0001-0041,0043-2047]", "gpu0042: kernel 5.15")
 
 

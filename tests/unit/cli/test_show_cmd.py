@@ -78,3 +78,26 @@ def test_two_trees_of_one_node(run: Run, repository: Path) -> None:
         "node1#0": ["one"],
         "node1#1": ["two"],
     }
+
+
+def test_of_many_trees_only_the_printed_ones_need_their_manifests(run: Run, repository: Path) -> None:
+    run("repo", "init")
+    opened = Repository.open(str(repository))
+    nodes = []
+    for number in range(12):
+        process = {"pid": 1, "parent": 0, "comm": "odd" if number == 5 else "train"}
+        process |= {"cmdline": ["train", "made-up-1"], "environment": ["KEY=made-up-1"] * (number == 11)}
+        with TreeWriter(opened, LocalBroker(opened.load_index()), threads=1, memory=128 << 20) as writer:
+            ref = writer.finish(tree_facts(processes=[process]))
+        # A manifest without streams is also its own metadata object.
+        manifest = repository / "manifests" / ref.digest
+        opened.backend.put(f"metadata/{ref.digest}", manifest.read_bytes())
+        nodes.append(NodeManifest(f"n{number}", ref.digest, ref.size, metadata=ref.digest))
+        if number not in (0, 5):
+            manifest.unlink()
+    opened.commit(job="llama", incarnation=0, nodes=nodes)
+    shown = run("show", "llama")
+    assert shown.code == 0, shown
+    assert "node n0:" in shown.out and "node n5:" in shown.out and "n[1-4,6-11]" in shown.out
+    assert "train <redacted>" in shown.out and "made-up-1" not in shown.out
+    assert run("show", "llama", "--json").code == 7

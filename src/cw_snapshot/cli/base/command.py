@@ -170,6 +170,12 @@ class CommandContext:
         if output is not None:
             output.is_optional = True
 
+    @property
+    def wants_document(self) -> bool:
+        """Whether anybody reads the document of :meth:`answer`. If not, its costly parts may be left out."""
+        output = click.get_current_context().find_object(CommandOutput)
+        return self.json or output is None or output.wants_result
+
     def answer(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
         """Print a result that is the command's purpose, as JSON or by calling `text`. Unlike with
         :meth:`emit`, the command fails if the result can't be written.
