@@ -11,14 +11,28 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.messages.topics import RUNNING_TREES, NoQuestion, RunningTreeJson
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
 
 _ANSWER_TIME = timedelta(seconds=2)
 FEW_JOBS = 4
 """Up to so many jobs are asked for one by one. That is as cheap, and waits for a dead node only once."""
+
+
+def not_migrating(store: ClusterJobStore, records: Collection[ClusterJob]) -> list[ClusterJob]:
+    """Leave out the jobs with a migration. Each needs its own questions, which finish one whose command has
+    died.
+    """
+    settled = []
+    with store.reading_ahead(job.id for job in records):
+        for job in records:
+            with dropping(CwError):  # the job's own questions report it
+                if store.open_migration(job.id) is None:
+                    settled.append(job)
+    return settled
 
 
 def trees_of_whole_jobs(

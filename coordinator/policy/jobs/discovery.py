@@ -187,17 +187,6 @@ def _served_in_store(
     return [job for job in records if job.id not in local_ids]
 
 
-def _not_migrating(store: ClusterJobStore, records: Collection[ClusterJob]) -> list[ClusterJob]:
-    """Leave out the jobs with a migration: `may_run` must see each, to finish one whose command has died."""
-    settled = []
-    with store.reading_ahead(job.id for job in records):
-        for job in records:
-            with dropping(CwError):  # `may_run` reports it
-                if store.open_migration(job.id) is None:
-                    settled.append(job)
-    return settled
-
-
 def _cluster_jobs(
     settings: Settings,
     store: ClusterJobStore,
@@ -216,7 +205,11 @@ def _cluster_jobs(
     from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
     from cw_snapshot.coordinator.cluster.hook_states import policy_view
     from cw_snapshot.coordinator.cluster.jobs import findings_of, may_run
-    from cw_snapshot.coordinator.cluster.loss.running_trees import FEW_JOBS, trees_of_whole_jobs
+    from cw_snapshot.coordinator.cluster.loss.running_trees import (
+        FEW_JOBS,
+        not_migrating,
+        trees_of_whole_jobs,
+    )
     from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
     cluster = Cluster.load(settings.cluster)
@@ -228,7 +221,7 @@ def _cluster_jobs(
         log(error)
 
     unseen = [job for job in records if not seen_running(job)]
-    whole_jobs = trees_of_whole_jobs(_not_migrating(store, unseen), cluster) if len(unseen) > FEW_JOBS else {}
+    whole_jobs = trees_of_whole_jobs(not_migrating(store, unseen), cluster) if len(unseen) > FEW_JOBS else {}
     has_surveyed = False
     for job in records:
         with isolate_job_errors(job.id, log):

@@ -154,7 +154,9 @@ def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], l
     if not everything:
         return store.all_running(note), cluster_store.active(note)
     views = list(read_records(store.names(), store.find, note))
-    return views, [job for job in read_records(cluster_store.names(), cluster_store.find, note) if job]
+    names = cluster_store.names()
+    with cluster_store.reading_ahead(names):
+        return views, [job for job in read_records(names, cluster_store.find, note) if job]
 
 
 def _store_outage(store: ClusterJobStore, job_ids: list[str]) -> CwError | None:
@@ -197,7 +199,9 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         running = {job for job, state in states.items() if state in ("running", "partial")}
         cluster_store.list_again(running - indexed_ids)
 
-    records = [newest_record(cluster_store, job, answers_by_job[job.id]) for job in records]
+    asked = {job for job, answers in answers_by_job.items() if answers.was_asked}
+    with cluster_store.reading_ahead(asked):
+        records = [newest_record(cluster_store, job, answers_by_job[job.id]) for job in records]
     cluster_jobs = [job for job in records if everything or states[job.id] not in _FINAL_STATES]
     store_outage = _store_outage(cluster_store, list(states))
     cause_by_down_job = down_jobs(
@@ -223,6 +227,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         for name, state in same_step.items():
             _note_same_step(name, state)
 
+    described_jobs = cluster_jobs if context.wants_document else []
     context.answer(
         "ps",
         {
@@ -234,7 +239,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
                 {**asdict(job), "state": states[job.id], "down": cause_by_down_job.get(job.id)}
                 | _same_step_fields(same_step.get(job.id))
                 | _noted_fields(job, answers_by_job[job.id].findings)
-                for job in cluster_jobs
+                for job in described_jobs
             ],
         },
         text,

@@ -31,6 +31,8 @@ class ListedJobAnswers:
     errors: set[str] = field(default_factory=set)
     """Why nodes have not answered."""
     findings: list[Finding] = field(default_factory=list)
+    was_asked: bool = True
+    """False if the job's record has sufficed."""
 
 
 def ask_nodes(
@@ -40,15 +42,37 @@ def ask_nodes(
 
     :param indexed_ids: the jobs in the index of those that may be running.
     """
+    answers = {
+        job.id: ListedJobAnswers(job, "ended", was_asked=False)
+        for job in records
+        if _is_over(store, job, indexed_ids)
+    }
+    records = [job for job in records if job.id not in answers]
     if not records:
-        return {}, None
+        return answers, None
     from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job
+    from cw_snapshot.coordinator.cluster.loss.running_trees import not_migrating, trees_of_whole_jobs
 
     try:
         cluster = _cluster_for(context, records)
     except CwError as error:
-        return {job.id: _without_answers(job, error) for job in records}, None
-    return for_each_job(records, lambda job: _ask(cluster, store, job, indexed_ids)), cluster
+        return answers | {job.id: _without_answers(job, error) for job in records}, None
+    # A record from this machine's copy needs the checks of `_ask`, even if its trees run.
+    candidates = [job for job in not_migrating(store, records) if not store.outage(job.id)]
+    whole_jobs = trees_of_whole_jobs(candidates, cluster)
+    answers |= {job.id: _of_trees(job, whole_jobs[job.id]) for job in records if job.id in whole_jobs}
+    others = [job for job in records if job.id not in whole_jobs]
+    return answers | for_each_job(others, lambda job: _ask(cluster, store, job, indexed_ids)), cluster
+
+
+def _is_over(store: ClusterJobStore, job: ClusterJob, indexed_ids: set[str]) -> bool:
+    """Return whether a job's record alone shows that it has ended, and its nodes have nothing to add."""
+    if job.id in indexed_ids or not store.is_current(job.id):
+        return False
+    # Only the nodes know whether a restored job has failed while it repeated its lost work.
+    if job.restored_from:
+        return False
+    return job.stopped or job.exit_code is not None
 
 
 def _cluster_for(context: CommandContext, jobs: list[ClusterJob]) -> Cluster:
@@ -77,8 +101,7 @@ def _ask(
     cluster: Cluster, store: ClusterJobStore, job: ClusterJob, indexed_ids: set[str]
 ) -> ListedJobAnswers:
     """Ask one job's nodes for the state of its trees. If none runs, also remove the job from the index."""
-    from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
-    from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
+    from cw_snapshot.coordinator.cluster.jobs import current_tree_states, note_if_ended
 
     try:
         current_job, trees = current_tree_states(store, job, cluster)
@@ -86,13 +109,16 @@ def _ask(
             note_if_ended(store, current_job, trees, cluster)
     except CwError as error:
         return _without_answers(job, error)
+    return _of_trees(current_job, trees)
+
+
+def _of_trees(job: ClusterJob, trees: TreeAnswers) -> ListedJobAnswers:
+    from cw_snapshot.coordinator.cluster.jobs import findings_of
+    from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
+
     errors = {str(answer) for answer in trees.values() if isinstance(answer, CwError)}
     return ListedJobAnswers(
-        current_job,
-        listed_state(survey_of_answers(current_job, trees)),
-        trees,
-        errors,
-        findings_of(current_job, trees),
+        job, listed_state(survey_of_answers(job, trees)), trees, errors, findings_of(job, trees)
     )
 
 
@@ -128,7 +154,7 @@ def newest_record(store: ClusterJobStore, job: ClusterJob, answers: ListedJobAns
     otherwise the one in `answers`, which may include a migration that only the nodes know of.
     """
     with suppress(CwError):
-        record = store.find(job.id)
+        record = store.find(job.id) if answers.was_asked else None
         if record and record != job:
             return record
     return answers.job
