@@ -125,9 +125,9 @@ class Restic(Tool):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
-        self._run("init", "--repository-version", "2")
+        self.run("init", "--repository-version", "2")
 
-    def _run(self, *words: str | Path) -> str:
+    def run(self, *words: str | Path) -> str:
         cache = self.folder.with_name("restic-cache")
         environment = {**os.environ, "RESTIC_PASSWORD": SECRET, "RESTIC_CACHE_DIR": str(cache)}
         command = ["restic", "--repo", self.folder, *words]
@@ -136,10 +136,10 @@ class Restic(Tool):
         ).stdout
 
     def store(self, files: Path) -> None:
-        self._run("backup", "--quiet", files)
+        self.run("backup", "--quiet", files)
 
     def restore(self, target: Path) -> None:
-        self._run("restore", "--quiet", "latest", "--target", target)
+        self.run("restore", "--quiet", "latest", "--target", target)
 
 
 class Borg(Tool):

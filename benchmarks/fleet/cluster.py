@@ -176,6 +176,9 @@ class FleetCluster:
             ]
             store._client.run(store._keys._transact([], [api.Step(put=put) for put in puts], []))
 
+    def power_off(self, node: int) -> None:
+        self._hollow.power_off(node)
+
     def store_requests(self) -> int:
         """Return how many requests etcd has got, by its own count."""
         context = ssl.create_default_context(cafile=FOLDER / "tls/ca.pem")

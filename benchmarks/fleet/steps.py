@@ -126,20 +126,29 @@ def _measure_status(cluster: FleetCluster, count: int) -> dict[str, float]:
     }
 
 
-def measure(running: int, ended: int) -> dict[str, float]:
-    cluster = FleetCluster(Scenario.current())
+def populate(
+    cluster: FleetCluster, running: int, failing: int, ended: int
+) -> tuple[list[int], dict[str, float]]:
+    """Have a runner adopt jobs, of which some then fail, and add the records of ended ones. Return the
+    running jobs' numbers, and the runner's figures. It has ended by then.
+    """
     _write_policy("1h")
     jobs = cluster.submit(running)
-    array = cluster.submit(running // 10)
+    array = cluster.submit(failing)
     runner = _start_runner()
     figures = {"adoption_seconds": _until_logged(": protected by", len(jobs) + len(array))}
     cluster.change(array, {"State": "FAILED"})
     figures["array_end_seconds"] = _until_logged(": no longer protected", len(array))
     store = open_store(cluster.settings)
     _seconds_until("the array's end is recorded", lambda: len(store.list("slurm/ended")) == len(array))
-    peak = _stop(runner)
-
+    figures["leader_memory"] = _stop(runner)
     cluster.add_history(array[0], ended)
+    return jobs, figures
+
+
+def measure(running: int, ended: int) -> dict[str, float]:
+    cluster = FleetCluster(Scenario.current())
+    jobs, figures = populate(cluster, running, running // 10, ended)
     figures |= _measure_poll(cluster, running) | _measure_status(cluster, running)
 
     runner = _start_runner()
@@ -152,7 +161,7 @@ def measure(running: int, ended: int) -> dict[str, float]:
         "each job is saved, or gets its signal", lambda: _decided_saves() >= set(preempted)
     )
     figures["saves_begun"] = len(list(SAVES.iterdir()))
-    return figures | {"leader_memory": max(peak, _stop(runner))}
+    return figures | {"leader_memory": max(figures["leader_memory"], _stop(runner))}
 
 
 if __name__ == "__main__":

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 
 import pytest
 
 from benchmarks.hollow.costs import StepCost
-from benchmarks.hollow.run import run
+from benchmarks.hollow.run import isolated, run
 from benchmarks.hollow.scenario import Scenario
 
 pytestmark = pytest.mark.root
@@ -79,3 +80,12 @@ def test_late_nodes_and_failed_uploads_cost_no_second_pause() -> None:
     _, take = costs_of(8, "take", late_share=0.1, late_seconds=1, failing_share=0.5)
     assert Counter(take.faults) >= Counter({"late phases": 1, "failed uploads": 1})
     assert take.median_traffic()["calls Operate"] == 1
+
+
+@pytest.mark.slow
+def test_ps_asks_the_store_for_all_jobs_together() -> None:
+    jobs = 60
+    scenario = Scenario(jobs // 2, (), "slurm", sockets=0, patience=10)
+    *_, line = isolated(scenario, "benchmarks.commands.fleet", str(jobs), str(10 * jobs))
+    requests = {command: count for command, (_, _, count) in json.loads(line).items()}
+    assert requests["ps"] < jobs and requests["ps --all"] < jobs
