@@ -129,12 +129,12 @@ def main() -> int:
         example = ExampleSnapshot.take(folder)
         for large in (False,) if options.quick else (False, True):
             if "repository" in parts:
-                report.rows += _repository_rows(bucket, example, folder, 64 if large else 1)
+                report.rows += _repository_rows(bucket, example, folder, 128 if large else 1)
             if "snapshot" in parts:
                 report.rows += _snapshot_rows(bucket, example, 256 if large else 2)
             if "export" in parts:
                 report.add(
-                    _export_row(bucket, folder, 128, 256) if large else _export_row(bucket, folder, 2, 16)
+                    _export_row(bucket, folder, 128, 128) if large else _export_row(bucket, folder, 2, 16)
                 )
             if "policy" in parts:
                 report.add(_policy_row(folder, 1000 if large else 3))
