@@ -54,14 +54,14 @@ class WantedPack(NamedTuple):
     source: Backend
 
 
-class TreeNeeds(NamedTuple):
+class TreePacks(NamedTuple):
     packs: list[WantedPack]
     """Those of which it needs the most come first."""
     memory_bytes: int
     """What the restored tree will occupy."""
 
 
-def _needs_of(tree: PrefetchedTree, question: PrefetchQuestion) -> TreeNeeds:
+def _packs_of(tree: PrefetchedTree, question: PrefetchQuestion) -> TreePacks:
     # Without this node's own cache, where it would wait for the packs that it is to fetch.
     source = NearestFirstBackend(question["url"], CacheLocations(**tree["caches"]))
     keys = [MasterKey(bytes.fromhex(question["key"]))] if question["key"] else []
@@ -76,7 +76,7 @@ def _needs_of(tree: PrefetchedTree, question: PrefetchQuestion) -> TreeNeeds:
         if shares[number] >= _LEAST_SHARE
     ]
     pages = sum(int(stream.extents["pages"].sum(dtype=np.int64)) for stream in reader.streams.values())
-    return TreeNeeds(packs, pages * PAGE_SIZE)
+    return TreePacks(packs, pages * PAGE_SIZE)
 
 
 def room_for_packs(job_memory: int, trees_memory: int, folder: Path) -> int:
@@ -113,10 +113,10 @@ def fetch(node: str, entry_name: str, question: PrefetchQuestion) -> None:
     cache = NodeCache.of(node, settings)
     threads = min(max(settings.threads, _LEAST_THREADS), _MOST_THREADS)
     with runtime.thread_pool(threads, "prefetch") as pool:
-        needs = list(pool.map(lambda tree: _needs_of(tree, question), question["trees"]))
-        packs = {pack.name: pack for tree in needs for pack in tree.packs if not cache.has(job, pack.name)}
+        trees = list(pool.map(lambda tree: _packs_of(tree, question), question["trees"]))
+        packs = {pack.name: pack for tree in trees for pack in tree.packs if not cache.has(job, pack.name)}
         room = room_for_packs(
-            question["memory_bytes"], sum(tree.memory_bytes for tree in needs), cache.folder
+            question["memory_bytes"], sum(tree.memory_bytes for tree in trees), cache.folder
         )
         entry = NodeCache(cache.folder, cache.limit or sys.maxsize).entry(job, entry_name)
         copied = sum(pool.map(lambda pack: _copy(pack, entry), _fitting(list(packs.values()), room)))

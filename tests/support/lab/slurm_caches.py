@@ -37,10 +37,8 @@ class CachedSite:
 
 
 @contextmanager
-def cached_site(
-    nodes: int, grace: int = 120, store: SlowStore | None = None, cache_size: str = "2G"
-) -> Iterator[CachedSite]:
-    store = store or SlowStore()
+def cached_site(nodes: int, grace: int = 120, cache_size: str = "2G") -> Iterator[CachedSite]:
+    store = SlowStore()
     with (
         patch.dict(os.environ, AWS),
         slurm_site(nodes, grace=grace, CW_SNAPSHOT_CACHE_SIZE=cache_size, **_VARIABLES, **AWS) as site,

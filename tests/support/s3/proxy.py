@@ -17,8 +17,6 @@ class Fault:
 
     hangs_up = False
     """After the piece that `after` returned last."""
-    answers_within = _LONGEST
-    """Seconds from the request's head on, which include the time for its body."""
 
     def before(self, request: bytes) -> bytes | None:
         """An answer instead of the server's, given the head of the request."""
@@ -27,9 +25,6 @@ class Fault:
     def passed(self, request: bytes) -> bytes:
         """The head of the request that the server gets to see."""
         return request
-
-    def sending(self, size: int) -> None:
-        """Called before so many bytes of the request's body go to the server."""
 
     def after(self, answer: bytes) -> bytes | None:
         """A piece of the server's answer on its way back; None closes the connection."""
@@ -155,10 +150,10 @@ class Proxy:
                 while client.recv(1 << 16):  # closing with bytes unread would take the answer back
                     pass
                 return
-            server.settimeout(fault.answers_within)
+            server.settimeout(_LONGEST)
             # One request for each connection: clients reconnect.
             server.sendall(fault.passed(head).replace(b"\r\n", b"\r\nConnection: close\r\n", 1))
-            upstream = threading.Thread(target=_pump, args=(client, server, fault), daemon=True)
+            upstream = threading.Thread(target=_pump, args=(client, server), daemon=True)
             upstream.start()
             while piece := server.recv(1 << 16):
                 if (passed := fault.after(piece)) is None:
@@ -189,10 +184,9 @@ def _head(client: socket.socket) -> bytes:
     return head
 
 
-def _pump(source: socket.socket, sink: socket.socket, fault: Fault) -> None:
+def _pump(source: socket.socket, sink: socket.socket) -> None:
     with suppress(OSError):
         while piece := source.recv(1 << 16):
-            fault.sending(len(piece))
             sink.sendall(piece)
 
 
