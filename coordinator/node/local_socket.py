@@ -17,7 +17,6 @@ import socket
 import struct
 import sys
 import threading
-from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,7 +31,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
+    from cw_snapshot.coordinator.node.quotas.connections import HandlerStarter, SocketLimits
 
 _UCRED = struct.Struct("iII")
 _SO_PEERGROUPS = 59
@@ -176,26 +175,21 @@ def _other_end(connection: socket.socket) -> int:
     return int(inode) if names_peer else 0
 
 
-def serve(
-    path: Path,
-    module: str,
-    environment: Mapping[str, str],
-    limits: SocketLimits,
-    death: signal.Signals = signal.SIGKILL,
-) -> None:
+def serve(path: Path, start_handler: HandlerStarter, limits: SocketLimits) -> None:
     """Listen on a SOCK_SEQPACKET socket until this process ends. Returns once it listens.
 
-    :param module: runs for each connection, as with `python -I -m MODULE FD`.
-    :param death: the signal that those processes get when this one ends.
     :raises SocketError, UntrustedPathError: it can't listen there.
     """
     listener = listen(path)
-    arguments = (listener, handler_command(module, death), dict(environment), limits)
+    arguments = (listener, start_handler, limits)
     threading.Thread(target=_accept, args=arguments, name=path.name, daemon=True).start()
 
 
 def handler_command(module: str, death: signal.Signals = signal.SIGKILL) -> tuple[str, ...]:
-    """Return the command line that runs `module` for a connection, whose descriptor is to be appended."""
+    """Return the command line that runs `module` for a connection, whose descriptor is to be appended.
+
+    :param death: the signal that it gets when this process ends.
+    """
     return python_module(__name__, os.getpid(), int(death), module)
 
 
@@ -229,13 +223,11 @@ def _listen(path: Path) -> socket.socket:
     return listener
 
 
-def _accept(
-    listener: socket.socket, command: Sequence[str], environment: dict[str, str], limits: SocketLimits
-) -> None:
+def _accept(listener: socket.socket, start_handler: HandlerStarter, limits: SocketLimits) -> None:
     # Late, because clients import this module too.
     from cw_snapshot.coordinator.node.quotas.connections import ConnectionServer
 
-    ConnectionServer(command, environment, limits, credentials).serve(listener)
+    ConnectionServer(start_handler, limits, credentials).serve(listener)
 
 
 def die_with(parent: int, death: int) -> None:

@@ -68,6 +68,10 @@ class ForkedWorker:
                         self._status = int(status_text)
         return self._status
 
+    def reap_in_background(self) -> None:
+        """Leave it to the spawner to wait for its exit."""
+        self._ticket.close()
+
 
 class WorkerLauncher:
     """Starts the workers of one agent. Thread-safe.

@@ -1,10 +1,8 @@
-"""The process that serves one request of one cw-standby.
+"""The process that serves one request of one cw-standby. It is a fork (coordinator/node/forked_handlers.py).
 
-python -I -m cw_snapshot.coordinator.standby.attendant FD
-
-FD is the standby's connection. The request is `begin` (the container has started), `adopt` (a pod has started
-its command without the agent), `notice` (it is being preempted) or `ended` (its job has exited). The reply
-`note TEXT` goes to the container's log, and `refused STATUS` makes the standby give up.
+The request is `begin` (the container has started), `adopt` (a pod has started its command without the agent),
+`notice` (it is being preempted) or `ended` (its job has exited). The reply `note TEXT` goes to the
+container's log, and `refused STATUS` makes the standby give up.
 """
 
 from __future__ import annotations
@@ -18,6 +16,7 @@ from cw_snapshot.coordinator.host.garbage_collection import rare_collections
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.node import forked_handlers
 from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.node.quotas.connections import claim_slot
 from cw_snapshot.coordinator.node.quotas.running_jobs import check_job_limit
@@ -30,9 +29,7 @@ from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedE
 
 
 def _serve(caller: StandbyClient) -> None:
-    """Pass a standby's request to its handler. Handlers are imported only when needed, to answer quickly: a
-    container whose job has exited can't exit itself before its `ended` request is answered.
-    """
+    """Pass a standby's request to its handler. The spawner has imported those that its node can need."""
     try:
         claim_slot("begin" if caller.request.kind == "adopt" else caller.request.kind, caller.container.owner)
     except LimitError as error:
@@ -105,4 +102,4 @@ def set_up_process() -> None:
 
 if __name__ == "__main__":
     set_up_process()
-    main(socket.socket(fileno=int(sys.argv[1])))
+    sys.exit(forked_handlers.run(main))

@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.node.forked_handlers import ForkedHandlers
 from cw_snapshot.coordinator.node.launch_plan import MountedFiles
 from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
 from cw_snapshot.coordinator.node.quotas.slots import SlotLimit
@@ -26,6 +27,7 @@ from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds, build_name
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
+from cw_snapshot.storage.backends.urls import backend_modules
 
 NODE = "CW_SNAPSHOT_AGENT_NODE"
 """The environment variable that passes the node's name from the agent to the process that serves a standby's
@@ -38,6 +40,21 @@ LIMITS = SocketLimits(
     lambda error: [f"note {error}".encode()],  # without `refused`, a standby asks again
     container=CONTAINER,
 )
+_MODULES = (
+    "node.phases.nccl_take",
+    "node.phases.restore",
+    "standby.on_begin",
+    "standby.on_ended",
+    "standby.on_notice",
+)
+_CLUSTER_MODULES = (
+    "operations.cluster_executor",
+    "schedulers.kubernetes.dead_nodes",
+    "standby.unchanged.on_adopt",
+    "standby.unchanged.on_fault",
+    "standby.waiting.spare",
+    "standby.waiting.stay",
+)
 
 
 def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
@@ -49,11 +66,17 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     repository_url(settings)  # raises if there is none
     AgentCache.publish(settings, node)
     environment = {**os.environ, **settings.to_environment(), NODE: node or ""}
-    attendant = "cw_snapshot.coordinator.standby.attendant"
-    local_socket.serve(folder / "standby.sock", attendant, environment, LIMITS)
+    attendants = ForkedHandlers(f"{__package__}.attendant", environment, attendants_modules(settings))
+    local_socket.serve(folder / "standby.sock", attendants, LIMITS)
     install_standby(folder)
     publish_hook(folder)
     LibraryBuilds.publish(make_private_dir(builds_registry(settings.state_dir)), folder, native_dir())
+
+
+def attendants_modules(settings: Settings) -> list[str]:
+    """Return the modules that are imported once for all attendants."""
+    names = (*_MODULES, *(_CLUSTER_MODULES if settings.cluster else ()))
+    return [*(f"cw_snapshot.coordinator.{name}" for name in names), *backend_modules(settings.repository)]
 
 
 def watch_waiting_pods(settings: Settings) -> None:

@@ -12,8 +12,8 @@ import json
 import os
 import selectors
 import socket
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -31,12 +31,39 @@ from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
 QUEUED = SlotLimit("queued connections of a caller", 256, 1024, "start fewer at the same moment.")
 OPENING = SlotLimit("requests of a caller that are being read", 16, 128)
 REQUEST_SECONDS = 30.0
-_CHANNEL = "CW_AGENT_SLOTS_FD"
+SLOTS_VARIABLE = "CW_AGENT_SLOTS_FD"
 """The environment variable that gives the process serving a client's connection the descriptor of a socket to
 the agent. Over that socket, the process asks the agent to count it against the limit on concurrent requests
 of its kind, such as `take`.
 """
 _MESSAGE = 4096
+HandlerStarter = Callable[[socket.socket, int], AbstractContextManager[int]]
+"""Starts the process for a connection, given also the descriptor for `SLOTS_VARIABLE`. Yields its pid, and
+ends it afterwards. Raises `OSError` if it can't be started.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ExecutedHandlers:
+    """A `HandlerStarter` that runs `command`, with the connection's descriptor as a last argument."""
+
+    command: Sequence[str]
+    environment: Mapping[str, str]
+
+    @contextmanager
+    def __call__(self, client: socket.socket, slots_fd: int) -> Iterator[int]:
+        process = HelperProcess(
+            "connection handler",
+            [*self.command, str(client.fileno())],
+            HelperMode.SESSION,
+            stdio=(NULL, INHERIT, INHERIT),
+            fds=[client.fileno(), slots_fd],
+            env={**self.environment, SLOTS_VARIABLE: str(slots_fd)},
+        )
+        try:
+            yield process.pid
+        finally:
+            process.end()
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +96,7 @@ def claim_slot(kind: str, owner: str | None = None) -> None:
     :param owner: the owner against whose limit it counts; None for the connected client.
     :raises LimitError: no slot is free.
     """
-    fd = os.environ.pop(_CHANNEL, None)
+    fd = os.environ.pop(SLOTS_VARIABLE, None)
     if fd is None:  # no `ConnectionServer` has started this process
         return
     with socket.socket(fileno=int(fd)) as agent:
@@ -114,19 +141,16 @@ class _ClientConnection:
 class ConnectionServer:
     """Accepts connections on one unix socket and starts a process for each, within the limits.
 
-    :param command: runs for each connection, with its descriptor as a last argument.
     :param identify: the pid, uid and gid of a connection's other end.
     """
 
     def __init__(
         self,
-        command: Sequence[str],
-        environment: Mapping[str, str],
+        start_handler: HandlerStarter,
         limits: SocketLimits,
         identify: Callable[[socket.socket], tuple[int, int, int]],
     ) -> None:
-        self._command = command
-        self._environment = environment
+        self._start_handler = start_handler
         self._limits = limits
         self._identify = identify
         self._slots = SlotCounter()
@@ -137,8 +161,8 @@ class ConnectionServer:
         """The connections that have sent something, and wait for room to be read."""
 
     def serve(self, listener: socket.socket) -> None:
-        """Accept connections for ever, and start a process to serve each. These processes are children of the
-        calling thread.
+        """Accept connections for ever, and start a process to serve each. Those that are executed are children
+        of the calling thread.
         """
         self._events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
         while True:
@@ -202,17 +226,9 @@ class ConnectionServer:
         try:
             with ExitStack() as undo:
                 with connection.client, helper_socket(socket.SOCK_SEQPACKET) as (agent_end, child_fd):
-                    process = HelperProcess(
-                        "connection handler",
-                        [*self._command, str(connection.client.fileno())],
-                        HelperMode.SESSION,
-                        stdio=(NULL, INHERIT, INHERIT),
-                        fds=[connection.client.fileno(), child_fd],
-                        env={**self._environment, _CHANNEL: str(child_fd)},
-                    )
+                    pid = undo.enter_context(self._start_handler(connection.client, child_fd))
                 undo.enter_context(agent_end)
-                undo.callback(process.end)
-                pidfd = os.pidfd_open(process.pid)
+                pidfd = os.pidfd_open(pid)
                 undo.callback(os.close, pidfd)
 
                 # Once all has worked, the same cleanup is put off until the process exits.

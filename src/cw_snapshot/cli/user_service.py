@@ -76,7 +76,9 @@ class TakesSuspendedError(CwError):
 
 def offer(path: Path, settings: Settings, config: Path | None) -> None:
     """Start serving ordinary users' commands on this unix socket, until this process ends."""
-    local_socket.serve(path, __name__, command_environment(settings, config), user_limits.limits(settings))
+    command = local_socket.handler_command(__name__)
+    handlers = connections.ExecutedHandlers(command, command_environment(settings, config))
+    local_socket.serve(path, handlers, user_limits.limits(settings))
 
 
 def command_environment(settings: Settings, config: Path | None) -> dict[str, str]:

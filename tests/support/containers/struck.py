@@ -20,9 +20,11 @@ FAULT = Path(sys.argv.pop(1))
 
 def be_agent() -> None:
     from cw_snapshot.cli.main import run
+    from cw_snapshot.coordinator.node.quotas.connections import ExecutedHandlers
+    from cw_snapshot.coordinator.standby import service
 
-    accept, attendant = local_socket._accept, [sys.executable, __file__, str(FAULT)]
-    local_socket._accept = lambda listener, _, *rest: accept(listener, attendant, *rest)
+    attendant = [sys.executable, __file__, str(FAULT)]
+    service.ForkedHandlers = lambda _module, environment, _needs: ExecutedHandlers(attendant, environment)
     sys.exit(run())
 
 

@@ -33,12 +33,12 @@ for _module in pkgutil.walk_packages(standby.__path__, f"{standby.__name__}."):
     importlib.import_module(_module.name)
 
 
-def _listen(_path: Path, _module: str, environment: Mapping[str, str], _limits: object) -> None:
+def _listen(_path: Path, environment: Mapping[str, str], _limits: object) -> None:
     """Stands in for `local_socket.serve`. Each connection gets an attendant, which dies with the agent."""
     agent = scheduler.process
 
     def attend(connection: PacketSocket) -> int:
-        scheduler.sleep(scheduler.random.uniform(0.05, 0.4))  # Python starts
+        scheduler.sleep(scheduler.random.uniform(0.05, 0.4))  # the spawner may be busy
         attendant.main(connection)
         return 0
 
@@ -69,6 +69,7 @@ def _stand_ins() -> dict[str, object]:
     no_limits = SimpleNamespace(check=_nothing, require=_nothing, failure_cause=_nothing)
     return {
         # The agent's socket.
+        "coordinator.node.forked_handlers:ForkedHandlers": lambda _module, environment, _needs: environment,
         "coordinator.node.local_socket:serve": _listen,
         "coordinator.node.local_socket:credentials": lambda connection: (connection.creator.pid, 0, 0),
         "coordinator.node.local_socket:peer_of": _peer_of,

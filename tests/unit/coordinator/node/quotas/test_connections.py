@@ -40,9 +40,8 @@ def connect(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Connect]
     kinds = {kind: replace(limit, per_owner=2, total=2) for kind, limit in LIMITS.kinds.items()}
     limits = replace(LIMITS, kinds=kinds, container=SlotLimit("connections of a container", 4))
     uids: list[int] = []
-    served = connections.ConnectionServer(
-        [sys.executable, "-ISc", PROCESS], {}, limits, lambda _: (os.getpid(), uids.pop(0), 0)
-    )
+    handlers = connections.ExecutedHandlers([sys.executable, "-ISc", PROCESS], {})
+    served = connections.ConnectionServer(handlers, limits, lambda _: (os.getpid(), uids.pop(0), 0))
     listener = local_socket._listen(lasting / "s")
     threading.Thread(target=served.serve, args=(listener,), daemon=True).start()
     with ExitStack() as kept:
@@ -98,4 +97,4 @@ def test_a_silent_connection_times_out(connect: Connect, monkeypatch: pytest.Mon
 
 def test_a_socket_has_one_agent(lasting: Path) -> None:
     with local_socket._listen(lasting / "s"), pytest.raises(local_socket.SocketError, match="another agent"):
-        local_socket.serve(lasting / "s", "module", {}, LIMITS)
+        local_socket.serve(lasting / "s", connections.ExecutedHandlers(["true"], {}), LIMITS)
