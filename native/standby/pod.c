@@ -217,6 +217,12 @@ enum pod_start cw_pod_start(struct options *o)
 	return start.answer;
 }
 
+int cw_pod_start_rest_ms(int longest)
+{
+	double left = (start.next - cw_now()) * 1000;
+	return left > 0 && left < longest ? (int)left + 1 : longest;
+}
+
 void cw_pod_set_variables(void)
 {
 	for (size_t i = 0; i < variables.count; i++)

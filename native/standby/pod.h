@@ -22,6 +22,9 @@ void cw_pod_begin_wait(void);
 /* Return how the job starts, and give `o` the driver's options. Cheap to repeat: the driver sets the pace. */
 enum pod_start cw_pod_start(struct options *o);
 
+/* Return after how many milliseconds the driver wants that repeated, or else `longest`. */
+int cw_pod_start_rest_ms(int longest);
+
 /* Note that a job has run in this container. The driver allows some jobs no second start. */
 void cw_pod_note_run(struct options *o);
 

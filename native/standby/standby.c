@@ -487,7 +487,7 @@ static enum pod_start await_pods_job(void)
 {
 	job.status = NO_STATUS;
 	restored = early_notice = notice.open = 0;
-	for (int told = 0;; await(-1, RETRY_MS)) {
+	for (int told = 0;; await(-1, cw_pod_start_rest_ms(RETRY_MS))) {
 		enum pod_start how = cw_pod_start(&options);
 
 		expecting = how == POD_RESUME;

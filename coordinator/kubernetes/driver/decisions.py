@@ -37,6 +37,9 @@ ELASTIC_SECONDS = 300
 """For how long the other pods of an elastic run may have trained without a lost one, and still go back."""
 _OWN_END = StartAnew(OutcomeCause.OWN_END, "a pod has finished or failed by itself")
 _PODS_A_SECOND = 10
+_QUESTIONS_A_SECOND = 50
+_REST = 2
+_HURRIED_REST = 0.1
 _GRANTED_WITHIN = 120
 """Seconds that a runner gets to grant a request, however short `resume_wait` is."""
 _SILENT_RESTORE = 6 * HEARTBEAT_SECONDS
@@ -74,10 +77,18 @@ class PodStartDecision:
 
 def rest_seconds(size: int) -> float:
     """Return the time between a waiting pod's questions. A run of any size asks at most 50 a second."""
-    return 2 + size / 50
+    return _REST + size / _QUESTIONS_A_SECOND
 
 
-def needs_census(record: PodRunRecord, now: float) -> bool:
+def rest_after(answer: PodStart, size: int, waited: float) -> float:
+    """Return the time until a pod's next question. A new pod that is told to wait has most likely met another
+    driver's census, and soon gets its own.
+    """
+    is_hurried = answer is PodStart.WAIT and waited < _REST
+    return _HURRIED_REST + size / _QUESTIONS_A_SECOND if is_hurried else rest_seconds(size)
+
+
+def needs_census(record: PodRunRecord, now: float, first_asked_at: float) -> bool:
     """Return whether the asking pod's driver should list the run's pods, on behalf of all drivers."""
     generation = record.generation
     depends_on_census = generation.state == "adopted" or _must_agree(record)
@@ -85,7 +96,11 @@ def needs_census(record: PodRunRecord, now: float) -> bool:
         return False
     if record.reason:  # the run is not protected
         return False
-    return abs(now - generation.census_claimed_at) >= rest_seconds(record.run.size)
+    age = abs(now - generation.census_claimed_at)
+    # The pod can't be resumed by an older census than itself, and the run's other pods keep making those.
+    if generation.state == "adopted" and generation.census_claimed_at < first_asked_at:
+        return age >= record.run.size / _QUESTIONS_A_SECOND
+    return age >= rest_seconds(record.run.size)
 
 
 def with_census(record: PodRunRecord, census: PodCensus) -> PodRunRecord:

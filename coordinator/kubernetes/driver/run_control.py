@@ -413,7 +413,7 @@ class PodRunControl:
         return replace(record, gpu_variables=self.gpu_variables(run.size)) if run.gpus else record
 
     def _decide(self, pod: AskingPod, record: PodRunRecord, rank: int, began: float) -> PodStartOrder:
-        census = self._census(record)
+        census = self._census(record, began)
         # A first start waits for nothing of ours, and all its ranks must get the same answer.
         may_wait = record.reason is None and record.generation.state != "starting"
         is_off = may_wait and read_switch(self.documents.store).is_off
@@ -486,11 +486,11 @@ class PodRunControl:
         self._announce(pod, EventReason.NOT_RESUMED, text)
         return text
 
-    def _census(self, record: PodRunRecord) -> PodCensus | None:
+    def _census(self, record: PodRunRecord, began: float) -> PodCensus | None:
         """List the run's pods, unless another pod's driver has just begun to."""
         now = runtime.time()
         run = record.run
-        if not decisions.needs_census(record, now):
+        if not decisions.needs_census(record, now, began):
             return None
 
         def claim_census(stored: RunGeneration) -> RunGeneration:

@@ -34,7 +34,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.kubernetes.admission.nccl_plugins import LAUNCHER
 from cw_snapshot.coordinator.kubernetes.driver import sessions
 from cw_snapshot.coordinator.kubernetes.driver.attempts import PodAttempt
-from cw_snapshot.coordinator.kubernetes.driver.decisions import PodStart, rest_seconds
+from cw_snapshot.coordinator.kubernetes.driver.decisions import PodStart, rest_after, rest_seconds
 from cw_snapshot.coordinator.kubernetes.driver.entry_point import entry_point_of
 from cw_snapshot.coordinator.kubernetes.driver.run_control import AskingPod, PodRunControl, PodStartOrder
 from cw_snapshot.coordinator.node import local_socket
@@ -257,7 +257,7 @@ class PodDriver:
             environment = environment_of(pid)
             variables = self._variables(record, order.rank, pid, environment, question)
             items += [f"{name}={value}" for name, value in variables.items() - environment.items()]
-        return f"{order.answer} {rest_seconds(record.run.size)}", items
+        return f"{order.answer} {rest_after(order.answer, record.run.size, question.number)}", items
 
     def _declare_volumes(self, pod: AskingPod, pid: int) -> None:
         kinds = self.control.volumes_of(pod)

@@ -524,7 +524,8 @@ class PodStandby:
             self._expecting = how == "resume"
             if how != "wait" and (how != "resume" or self._try_to_begin()):
                 return how
-            self._await(None, _RETRY)
+            left = self._start.next - scheduler.now
+            self._await(None, left + 0.001 if 0 < left < _RETRY else _RETRY)
 
     def _start_in_pod(self) -> None:
         self.child = self._start_command()
