@@ -82,6 +82,8 @@ class SharedSurvey(Generic[_SummaryT]):
         """The monotonic time at which the last summary's survey began, at the earliest."""
         self.is_surveyor = False
         """Whether that survey was this standby's own."""
+        self.surveyor = ""
+        """The place of the standby that had the turn at the last look; empty if no arbiter has answered."""
 
     def look(self, cluster: Cluster, survey: Callable[[], _SummaryT], pause: float) -> _SummaryT | None:
         """Return the summary of a new survey, this standby's or another's; None if there is none yet. It is
@@ -92,6 +94,7 @@ class SharedSurvey(Generic[_SummaryT]):
         """
         asked_at = runtime.monotonic()
         turn = self._ask_for_turn(cluster)
+        self.surveyor = turn["surveyor"] if turn else ""
         self.is_surveyor = turn is None or turn["surveyor"] == self._caller.place
         if turn and not self.is_surveyor:
             _log.debug("job %s: no survey, because %s has the turn", self._caller.job, turn["surveyor"])

@@ -65,6 +65,7 @@ ROUTES: dict[str, TopicRoute] = {
     containers.CONTAINER: TopicRoute("node.jobs.migrating_containers:answer"),
     containers.CONTAINER_FLOW: TopicRoute("node.monitoring.flow_probe:in_container"),
     surveys.SURVEY_TURN: TopicRoute("node.jobs.survey_turns:answer"),
+    surveys.WAKE: TopicRoute("node.jobs.rollback_trees:wake"),
     topics.CONTAINERS: TopicRoute("node.jobs.rollback_trees:describe"),
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
     # Unchanged Slurm jobs

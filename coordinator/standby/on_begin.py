@@ -65,7 +65,7 @@ def handle_begin(caller: StandbyClient) -> None:
             from cw_snapshot.coordinator.standby.waiting.stay import watch_for_loss
 
             caller.standbys.mark_staying(caller.key, caller.request.trees)
-            watching.enter_context(watch_for_loss(caller))
+            watching.enter_context(watch_for_loss(caller, arrival.look_now))
         if caller.stayed:
             arrival.expect()  # so that the standby survives an interrupted restore
             remembered.forget(caller.peer.pid)  # the next tree would inherit the addresses of the last
@@ -129,9 +129,9 @@ def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -
     attempts = _Attempts(caller)
     started_at = runtime.monotonic()
     pause = 0.0
-    # Like a spare, a standby that has stayed expects a tree already, and need not notice its arrival at once.
-    interval = deadlines.SPARE_POLL if caller.stayed else deadlines.POLL
-    while not arrival.wait(pause, interval):
+    while not arrival.wait(pause):
+        if arrival.is_woken:
+            started_at = runtime.monotonic()
         answer = caller.standbys.pop_answer(caller.key)
         if answer and "error" in answer:
             raise RemoteError(answer["error"], caller.node)

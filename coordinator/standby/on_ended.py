@@ -210,13 +210,14 @@ def _release_hosts(caller: StandbyClient) -> float | None:
     if hosts is None or hosts.standby != caller.place:
         return None if hosts else ended_by
     occupied = set[str]()
-    deadline = runtime.monotonic() + deadlines.GONE.total_seconds()
+    began = runtime.monotonic()
+    deadline = began + deadlines.GONE.total_seconds()
     if not caller.alone:
         from cw_snapshot.coordinator.standby.peers import still_occupied  # gRPC is slow to import
 
         occupied = still_occupied(caller, hosts.nodes)
         while occupied and runtime.monotonic() < deadline:
-            runtime.sleep(deadlines.SILENCE.total_seconds())
+            runtime.sleep(deadlines.container_poll_seconds(runtime.monotonic() - began))
             occupied = still_occupied(caller, sorted(occupied))
         ended_by = None if occupied else runtime.time()
     hosts.replace(occupied, hosts.standby)

@@ -24,8 +24,9 @@ from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.cluster.shared_survey import SharedSurvey
 from cw_snapshot.coordinator.cluster.standbys import standbys_in
 from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
+from cw_snapshot.coordinator.protocol.messages.surveys import WAKE, NoticeSummary, WakeQuestion
 from cw_snapshot.coordinator.protocol.messages.topics import CONTAINERS, ContainerTreesAnswer, JobQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -163,6 +164,14 @@ def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: St
                 }
             )
         )
+
+
+def wake(caller: StandbyClient, place: str) -> None:
+    """End the pause of another waiting standby. If that fails, it looks at the job a few seconds later."""
+    node, _, key = place.rpartition("/")
+    if place != caller.place:
+        with dropping(CwError), cluster_of(caller).connect([node]) as clients:
+            clients[node].ask(WAKE, WakeQuestion(standby=key), deadlines.PROBE)
 
 
 def forward_notice(caller: StandbyClient, shared: SharedSurvey[NoticeSummary], pause: float) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import asdict
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.protocol.messages.surveys import WakeQuestion
 from cw_snapshot.coordinator.protocol.messages.topics import (
     ContainerTreeJson,
     ContainerTreesAnswer,
@@ -74,6 +75,12 @@ def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJ
         "order": rollback_order(record),
         "slurm_job": record.labels.get(JOB_LABEL, ""),
     }
+
+
+def wake(_node: str, settings: Settings, question: WakeQuestion) -> NoAnswer:
+    """Answer the question `wake`."""
+    StandbyRegistry(settings.state_dir).wake(question["standby"])
+    return {}
 
 
 def mark(_node: str, settings: Settings, question: RollbackQuestion) -> NoAnswer:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NotRequired, TypedDict
 
-from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, Topic
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic
 
 
 class SurveyReport(TypedDict):
@@ -41,6 +41,16 @@ class TurnAnswer(TypedDict):
 
 
 SURVEY_TURN = Topic[TurnQuestion, TurnAnswer]("survey-turn")
+
+
+class WakeQuestion(TypedDict):
+    """Ends the pause of a waiting standby, because another has begun to wait."""
+
+    standby: str
+    """As PID-STARTTIME."""
+
+
+WAKE = Topic[WakeQuestion, NoAnswer]("wake")
 
 
 class LossSummary(TypedDict):

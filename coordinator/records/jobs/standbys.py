@@ -234,6 +234,7 @@ class StandbyRegistry:
         .json      the process that serves a standby  the waiting `Standby`
         .rescue    the process that serves a standby  the job whose surviving ranks it is saving
         .answer    the standby                        the decision of tree 0's node
+        .wake      the standby                        nothing; its job's containers have changed
         .moved     the standby                        the node to which its tree has migrated
         .stay      the standby                        its `--nnodes`, if it has `--stay`
         .hosts     the standby                        the nodes on which it last saw its job
@@ -312,6 +313,17 @@ class StandbyRegistry:
         if answer is not None:
             path.unlink()
         return answer
+
+    def wake(self, key: str) -> None:
+        """Tell a waiting standby to look at its job now, and not after its pause."""
+        (make_private_dir(self._folder) / f"{check_name('standby', key)}.wake").touch()
+
+    def pop_wake(self, key: str) -> bool:
+        path = self._folder / f"{key}.wake"
+        is_woken = path.exists()
+        if is_woken:
+            path.unlink(missing_ok=True)
+        return is_woken
 
     def mark_moved(self, key: str, node: str) -> None:
         """Note that a standby's tree has migrated to `node`, before the copy here is killed. The standby then

@@ -25,6 +25,10 @@ class ArrivalWatch:
     def __init__(self, caller: StandbyClient) -> None:
         self._caller = caller
         self._expected = False
+        self.is_woken = False
+        """Whether another standby has ended the last wait."""
+        self.look_now = runtime.new_event()
+        """Is set then too, for the thread that watches for a loss."""
 
     def expect(self) -> None:
         """Tell the standby that a migration may bring it a tree. Should the agent die then, the standby does
@@ -39,7 +43,7 @@ class ArrivalWatch:
         return self._caller.is_busy() or self._caller.own_tree() is not None
 
     def wait(self, seconds: float, interval: timedelta = deadlines.POLL) -> bool:
-        """Wait up to `seconds` for a tree. If there is one, tell the standby and return True."""
+        """Wait for a tree, up to `seconds` or until woken. With one, tell the standby and return True."""
         caller = self._caller
         deadline = runtime.monotonic() + seconds
         while True:
@@ -48,6 +52,10 @@ class ArrivalWatch:
                 break
             if not self._expected and caller.tree_is_arriving():
                 self.expect()
+            self.is_woken = caller.standbys.pop_wake(caller.key)
+            if self.is_woken:
+                self.look_now.set()
+                return False
             seconds_left = deadline - runtime.monotonic()
             if seconds_left <= 0:
                 return False

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
@@ -53,6 +54,7 @@ from cw_snapshot.coordinator.standby.peers import (
     cluster_of,
     container_answers,
     has_large_job,
+    wake,
 )
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.waiting.recovery_steps import (
@@ -150,8 +152,14 @@ def _reason_in(summary: LossSummary, caller: StandbyClient, waited: timedelta, *
 
 
 @contextmanager
-def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
-    """While a standby waits, have the job's surviving trees killed once it can be rolled back."""
+def watch_for_loss(caller: StandbyClient, look_now: runtime.Event) -> Iterator[None]:
+    """While a standby waits, have the job's surviving trees killed once it can be rolled back.
+
+    A standby that begins to wait wakes the surveyor, and that wakes the standby of tree 0 once all wait. A
+    large job does without: its surveyor would never rest while thousands arrive.
+
+    :param look_now: ends a pause.
+    """
     stop = runtime.new_event()
 
     def watch() -> None:
@@ -163,13 +171,17 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
         starts_with_pause = has_large_job(caller) and _was_ended_by_order(caller)
         if starts_with_pause and stop.wait(pause):
             return
+        is_woken = not has_large_job(caller)
         for looks in itertools.count():
             try:
                 cluster = cluster_of(caller)
                 pause = deadlines.loss_poll_seconds(looks, len(cluster.nodes))
                 summary = None
                 if not can_skip_survey(caller, cluster):
-                    summary = shared.look(cluster, lambda: _survey_and_act(caller), pause)
+                    survey = partial(_survey_and_act, caller, wakes_first=is_woken)
+                    summary = shared.look(cluster, survey, pause)
+                if looks == 0 and is_woken and not shared.is_surveyor:
+                    wake(caller, shared.surveyor)
                 obstacle = logged_obstacle
                 if summary:
                     obstacle = _follow(caller, summary, is_own=shared.is_surveyor)
@@ -178,7 +190,9 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
             if obstacle and obstacle != logged_obstacle:
                 caller.log(f"waiting: {obstacle}")
             logged_obstacle = obstacle
-            if stop.wait(pause):
+            is_woken = look_now.wait(pause)
+            look_now.clear()
+            if stop.is_set():
                 return
 
     runtime.start_thread(watch, name="loss")
@@ -186,6 +200,7 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
         yield
     finally:
         stop.set()
+        look_now.set()
 
 
 def _was_ended_by_order(caller: StandbyClient) -> bool:
@@ -213,10 +228,17 @@ def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str
     return summary["obstacle"]
 
 
-def _survey_and_act(caller: StandbyClient) -> LossSummary:
-    """Ask all nodes, and end the job's survivors if it can be rolled back."""
+def _survey_and_act(caller: StandbyClient, *, wakes_first: bool = False) -> LossSummary:
+    """Ask all nodes, and end the job's survivors if it can be rolled back.
+
+    :param wakes_first: wake the standby of tree 0 if there is a standby for each tree.
+    """
     held = ExitStack()
     steps = StandbyRecoverySteps(caller, _rollback(caller, container_lease.read(caller)), held)
+    waiting = steps.latest.waiting
+    first = next((standby for standby in waiting if standby.tree == 0), None)
+    if wakes_first and first and len(waiting) >= caller.request.trees:
+        wake(caller, first.place)
     try:
         with dropping(JobChangedError), held:  # the next look sees what it has become
             drive(caller.job, steps, lambda _: steps)
