@@ -28,8 +28,10 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.logs.operation_id import current_operation
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.relay.relay_pb2 import RelayedCall, RelayedEnd
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -57,6 +59,7 @@ DIRECT_NODES = 128
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
 _DEFAULT_WITNESS_COUNT = 5
+_PROBED_AT_ONCE = 128
 _TLS_FAILURES = {
     "Hostname Verification|is not in peer certificate": "its certificate is another node's",
     "certificate has expired": "its certificate has expired, or its authority's certificate has",
@@ -131,6 +134,8 @@ class Cluster:
     """The zone or rack of the nodes for which the cluster file names one."""
     unreachable: Mapping[str, CwError] = field(default_factory=dict)
     """The nodes that are not called, each with the error that calls to it get (see `reachability.py`)."""
+    unready: frozenset[str] = frozenset()
+    """The nodes that are probably down. They are called only if their kernel answers at once."""
 
     @classmethod
     def load(cls, path: Path) -> Cluster:
@@ -142,7 +147,7 @@ class Cluster:
         witnesses = list(file.nodes)[:_DEFAULT_WITNESS_COUNT] if file.witnesses is None else file.witnesses
         identity = TlsIdentity(file.authority, file.certificate, file.key)
         witness_addresses = {node: file.nodes[node] for node in witnesses}
-        return cls(file.nodes, identity, witnesses=witness_addresses, zones=file.zones)
+        return cls(file.nodes, identity, witness_addresses, file.zones, unready=frozenset(file.unready))
 
     def only(self, nodes: Iterable[str]) -> Cluster:
         """Return the cluster with only these nodes. Unknown names are ignored."""
@@ -174,11 +179,27 @@ class Cluster:
         addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
         credentials = self.identity.client()
         who = _requester()
+        errors = {**self._still_down(addresses), **self.unreachable}
         return {
-            node: AgentClient(
-                node, address, credentials, options, self.identity, self.unreachable.get(node), who
-            )
+            node: AgentClient(node, address, credentials, options, self.identity, errors.get(node), who)
             for node, address in addresses.items()
+        }
+
+    def _still_down(self, nodes: Iterable[str]) -> dict[str, CwError]:
+        """Probe the unready ones among these nodes, and return an error for each that does not react.
+
+        A large cluster always has a dead node, for which each round of calls would wait its whole time limit.
+        """
+        suspects = [node for node in nodes if node in self.unready and node not in self.unreachable]
+        if not suspects:
+            return {}
+        with runtime.thread_pool(_PROBED_AT_ONCE) as pool:
+            results = list(pool.map(lambda node: probe(self.nodes[node], deadlines.UNREADY_PROBE), suspects))
+        why = "it is not ready in Kubernetes, and accepts no connection"
+        return {
+            node: NodeUnreachableError(node=node, address=self.nodes[node], why=why)
+            for node, result in zip(suspects, results, strict=True)
+            if result is ProbeResult.NONE
         }
 
     @contextmanager

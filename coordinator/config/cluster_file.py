@@ -40,7 +40,8 @@ SCHEMA = "cw-snapshot/cluster/1"
 STORE_SCHEMA = "cw-snapshot/cluster/2"
 """The schema of a file with a `store`."""
 
-_KEYS = ("schema", *TLS_KEYS, "nodes", "spares", "node_states", "witnesses", "zones", "switches", "store")
+_OPTIONAL_KEYS = ("spares", "node_states", "witnesses", "zones", "switches", "unready", "store")
+_KEYS = ("schema", *TLS_KEYS, "nodes", *_OPTIONAL_KEYS)
 _NODE_NAME = re.compile(r"[^\s/,\0]+")
 _RANGE = re.compile(r"\[\s*\d+\s*[-,][-,\d\s]*\]")
 
@@ -88,6 +89,8 @@ class ClusterFile:
     """The zone or rack of the nodes for which the file names one. Witnesses are spread over them."""
     switches: Mapping[str, str] = field(default_factory=dict)
     """The name of the switch that has each of these IP addresses, for `network probe`."""
+    unready: tuple[str, ...] = ()
+    """The nodes whose agents Kubernetes does not count as ready. That proves nothing about them."""
 
     @classmethod
     def load(cls, path: Path) -> ClusterFile:
@@ -168,6 +171,7 @@ class ClusterFileParser(ClusterFieldReader):
             store = parse_store(self, document["store"], (authority, certificate, key_file))
         zones = self._parse_zones(document.get("zones", {}), nodes)
         switches = self._parse_switches(document.get("switches", {}))
+        unready = self._parse_names("unready", document.get("unready", []), nodes, self.warnings)
         return ClusterFile(
             self.path,
             nodes,
@@ -182,6 +186,7 @@ class ClusterFileParser(ClusterFieldReader):
             node_states_invalid="node_states" in document and states is None,
             zones=zones,
             switches=switches,
+            unready=unready,
         )
 
     def _parse_switches(self, value: object) -> dict[str, str]:

@@ -4,6 +4,7 @@ unreachable node.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from enum import Enum
 
 from cw_snapshot.coordinator.host import runtime
@@ -25,13 +26,15 @@ class ProbeResult(Enum):
     NONE = "it has been unreachable only for a short time"
 
 
-def probe(address: str) -> ProbeResult:
+def probe(address: str, limit: timedelta | None = None) -> ProbeResult:
     """Try a TCP connection to an agent's HOST:PORT, and return whether it was accepted, refused or not
     answered. The node's kernel answers it even if the agent hangs.
+
+    :param limit: replaces `deadlines.PROBE`.
     """
     host, _, port = address.rpartition(":")
     try:
-        runtime.try_port(host.strip("[]"), int(port), deadlines.PROBE.total_seconds())
+        runtime.try_port(host.strip("[]"), int(port), (limit or deadlines.PROBE).total_seconds())
     except ConnectionRefusedError:
         return ProbeResult.REFUSES
     except (OSError, ValueError):

@@ -51,6 +51,16 @@ def zones_of(slices: Any) -> dict[str, str]:
     return zones
 
 
+def ready_nodes_of(slices: Any) -> set[str]:
+    """Return the nodes that have a ready agent. Kubernetes leaves the condition out if it is unknown."""
+    return {
+        str(endpoint["nodeName"])
+        for endpoint_slice in slices["items"]
+        for endpoint in endpoint_slice.get("endpoints") or []
+        if endpoint.get("conditions", {}).get("serving", True)
+    }
+
+
 class ClusterFileWriter:
     """Keeps the cluster file, `cluster.json`, up to date with the addresses of the agents' pods. The file is
     in the folder that holds this pod's TLS certificates (:mod:`certificates`).
@@ -83,13 +93,14 @@ class ClusterFileWriter:
             lambda slices: (
                 addresses_of(slices),
                 zones_of(slices),
+                ready_nodes_of(slices),
                 str(slices["metadata"]["resourceVersion"]),
             ),
             labelSelector=self._selector,
         )
         if listing is None:
             raise KubernetesApiError(host=self._api.host, path=self._path, why="404 Not Found")
-        nodes, zones, version = listing
+        nodes, zones, ready, version = listing
 
         # Keep a node whose agent has just gone, unless its Node is deleted too.
         self._seen |= dict.fromkeys(nodes, now)
@@ -103,7 +114,8 @@ class ClusterFileWriter:
         identity = {"authority": "ca.pem", "certificate": "coordinator.pem", "key": "coordinator.key"}
         draft = self._file.with_suffix(".new")
         draft.touch(0o600)
-        places = {"nodes": nodes, "zones": zones} if zones else {"nodes": nodes}
+        optional = {"zones": zones, "unready": sorted(nodes.keys() - ready)}
+        places = {"nodes": nodes} | {key: value for key, value in optional.items() if value}
         draft.write_text(json.dumps({**self._head, **identity, **places}, indent=1))
         draft.replace(self._file)
         return version

@@ -178,6 +178,11 @@ class Kubernetes:
         """The node controller would say so too, but it is told to be patient with this slow machine."""
         silent = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}})
         self.kubectl("patch", "node", node, "--subresource=status", "-p", silent)
+        unready = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "False"}]}})
+        for pod in self.pods("cw-snapshot"):
+            if pod["spec"].get("nodeName") == node:
+                name = pod["metadata"]["name"]
+                self.run("patch", "pod", name, "-n", "cw-snapshot", "--subresource=status", "-p", unready)
 
     def offer_gpus(self) -> None:
         """Give each node 8 GPUs, which are only a number for the scheduler."""
