@@ -67,6 +67,7 @@ ROUTES: dict[str, TopicRoute] = {
     surveys.SURVEY_TURN: TopicRoute("node.jobs.survey_turns:answer"),
     surveys.WAKE: TopicRoute("node.jobs.rollback_trees:wake"),
     topics.CONTAINERS: TopicRoute("node.jobs.rollback_trees:describe"),
+    topics.RELEASE_SIGNAL: TopicRoute("node.jobs.held_signals:release"),
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
     # Unchanged Slurm jobs
     slurm.NODE_TAKE: TopicRoute("slurm.node.regular_takes:answer"),

@@ -114,6 +114,8 @@ standby that has the *turn* asks all nodes about its job, for the other standbys
 """
 STANDBY = 10 * _SECOND
 """How long the agent waits for a container's cw-standby to send or accept one message."""
+SIGNAL_DELIVERY = 0.7 * _SECOND
+"""Time for a wrapped pod to pass on its stop signal, once it may. A saved job stays paused meanwhile."""
 POLL = _SECOND / 20
 """The interval of polling loops during which a job is kept waiting, as in a pause or a recovery."""
 GPU_PROOF = 60 * _SECOND

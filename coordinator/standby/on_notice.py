@@ -9,6 +9,7 @@ standby exits with 128 plus the signal.
 from __future__ import annotations
 
 import signal
+from collections.abc import Callable
 from datetime import timedelta
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
@@ -77,7 +78,8 @@ def _handle_wrapped_pod(caller: StandbyClient, signalled_at: float, grace_left: 
     if caller.tree == 0:
         PodRunSaver(caller, notice).save()
     else:
-        _wait_for_coordinator(caller, grace_left)
+        with caller.standbys.holding_signal(caller.key) as is_held:
+            _wait_for_coordinator(caller, grace_left, is_held)
 
 
 def _wait_for_arrival(caller: StandbyClient, grace_left: timedelta) -> timedelta:
@@ -122,10 +124,12 @@ def _take(caller: StandbyClient) -> None:
     caller.log(f"saved as {report.snapshot}")
 
 
-def _wait_for_coordinator(caller: StandbyClient, grace_left: timedelta) -> None:
+def _wait_for_coordinator(caller: StandbyClient, grace_left: timedelta, is_held: Callable[[], bool] = lambda: True) -> None:
     """Forward a preemption notice to the standby of the job's tree 0, and wait until the resulting take has
     stopped this tree or the grace period is over. Any of the job's containers may get a notice, but only tree
     0's standby starts a take.
+
+    :param is_held: returns False once the job is saved, and is to get its signal.
     """
     deadline = runtime.monotonic() + grace_left.total_seconds()
     # gRPC is slow to import.
@@ -137,7 +141,7 @@ def _wait_for_coordinator(caller: StandbyClient, grace_left: timedelta) -> None:
     next_try = runtime.monotonic()
     is_forwarded = False
     has_failed = False
-    while _runs(caller):
+    while _runs(caller) and is_held():
         if not is_forwarded and runtime.monotonic() >= next_try:
             try:
                 is_forwarded = forward_notice(caller, shared, pause)

@@ -7,6 +7,7 @@ A survey asks all nodes about the job. Standbys share their surveys through one 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -27,7 +28,7 @@ from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.surveys import WAKE, NoticeSummary, WakeQuestion
-from cw_snapshot.coordinator.protocol.messages.topics import CONTAINERS, ContainerTreesAnswer, JobQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import CONTAINERS, RELEASE_SIGNAL, ContainerTreesAnswer, JobQuestion, TreeQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
@@ -172,6 +173,23 @@ def wake(caller: StandbyClient, place: str) -> None:
     if place != caller.place:
         with dropping(CwError), cluster_of(caller).connect([node]) as clients:
             clients[node].ask(WAKE, WakeQuestion(standby=key), deadlines.PROBE)
+
+
+def release_signals(caller: StandbyClient, limit: timedelta) -> bool:
+    """Have the other pods of a saved run deliver the stop signals that they hold. Return whether all have.
+
+    :raises CwError: the job's nodes are not known.
+    """
+    record = caller.records.cluster.find(caller.job)
+    if record is None:
+        return False
+    others = {tree: node for tree, node in enumerate(record.nodes) if tree != caller.tree}
+    with cluster_of(caller).connect(list(others.values())) as clients:
+        questions = {
+            tree: (clients[node], TreeQuestion(job=caller.job, tree=tree)) for tree, node in others.items()
+        }
+        answers = ask_each(RELEASE_SIGNAL, questions, limit, only_reads=True)
+    return not any(isinstance(answer, CwError) for answer in answers.values())
 
 
 def forward_notice(caller: StandbyClient, shared: SharedSurvey[NoticeSummary], pause: float) -> bool:

@@ -34,6 +34,11 @@ def check_signal(record: JobRecord | None) -> None:
         return
     if RUN_LABEL not in record.labels:  # not a wrapped pod
         return
-    standby = pid_of(record.standby)
-    if standby and any(descriptor.target.startswith(_MARK) for descriptor in procfs.descriptors(standby)):
+    if has_stop_signal(record.standby):
         raise PodTerminatingError()
+
+
+def has_stop_signal(standby: str) -> bool:
+    """Return whether the wrapped pod's standby with this key has delivered the stop signal to its job."""
+    pid = pid_of(standby)
+    return pid is not None and any(descriptor.target.startswith(_MARK) for descriptor in procfs.descriptors(pid))

@@ -224,6 +224,7 @@ START = Topic[StartQuestion, StartAnswer]("start")
 TREES = Topic[JobQuestion, TreesAnswer]("trees")
 RUNNING_TREES = Topic[NoQuestion, RunningTreesAnswer]("running-trees")
 CONTAINERS = Topic[JobQuestion, ContainerTreesAnswer]("containers")
+RELEASE_SIGNAL = Topic[TreeQuestion, NoAnswer]("release-signal")
 ROLL_BACK = Topic[RollbackQuestion, NoAnswer]("roll-back")
 REMOVE = Topic[RemoveQuestion, RemoveAnswer]("remove")
 

@@ -11,7 +11,7 @@ A `key` is always the text PID-STARTTIME of a standby's process; see `process_ke
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
@@ -233,6 +233,7 @@ class StandbyRegistry:
         .job       the container's first process      a symbolic link to the job's id
         .json      the process that serves a standby  the waiting `Standby`
         .rescue    the process that serves a standby  the job whose surviving ranks it is saving
+        .hold      the process that serves a standby  the standby, which holds its stop signal back
         .answer    the standby                        the decision of tree 0's node
         .wake      the standby                        nothing; its job's containers have changed
         .moved     the standby                        the node to which its tree has migrated
@@ -299,6 +300,29 @@ class StandbyRegistry:
         return any(
             read_json(path) == job for path in self._folder.glob("[0-9]*.rescue") if _process_alive(path)
         )
+
+    @contextmanager
+    def holding_signal(self, key: str) -> Iterator[Callable[[], bool]]:
+        """Note, within this context, that a standby holds its stop signal back until this process tells it.
+        Yield a function that returns False after :meth:`release_signal`.
+        """
+        path = self._path(os.getpid(), "hold")
+        try:
+            write_json(path, key, durable=False)
+        except OSError:  # a full disk must not cost the save
+            yield lambda: True
+            return
+        try:
+            yield path.exists
+        finally:
+            path.unlink(missing_ok=True)
+
+    def release_signal(self, key: str) -> bool:
+        """Have a standby deliver its stop signal, and return whether it has held one."""
+        holds = [path for path in self._folder.glob("[0-9]*.hold") if read_json(path) == key]
+        for path in holds:
+            path.unlink(missing_ok=True)
+        return bool(holds)
 
     def answer(self, key: str, answer: StandbyDecision) -> None:
         """Write the file that tells a waiting standby to start its tree from the beginning, or why its job

@@ -16,6 +16,8 @@ from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.jobs.held_signals import await_delivery
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
@@ -40,8 +42,6 @@ _FOLLOW_SECONDS = 2.0
 _POD_LIMIT = timedelta(seconds=2)
 _ASKS_FOR = 0.8
 _ASKS_EVERY = 0.2
-_ANSWER_SECONDS = 0.7
-"""From a pod's turn to ask its driver until its job has the signal."""
 _SIGNAL_SECONDS = 3.0
 """How long a saved run stays paused at most, until its pods have their signal."""
 
@@ -153,9 +153,29 @@ class PodRunSaver:
         self._release_pod()
         trees = caller.request.trees
         others_ask_within = question_seconds(trees) if trees > 1 else 0
+        all_have_asked = others_ask_within + deadlines.SIGNAL_DELIVERY.total_seconds()
         # At its limit each pod delivers the signal unasked, and a longer pause would be the handler's time.
         until_limit = max(0.0, self._state.notice.holds_until - runtime.time())
-        runtime.sleep(min(others_ask_within + _ANSWER_SECONDS, _SIGNAL_SECONDS, until_limit))
+        limit = timedelta(seconds=min(all_have_asked, _SIGNAL_SECONDS, until_limit))
+        # In a thread, since a slow API server or relay must not lengthen the pause.
+        delivery = runtime.in_background(partial(self._deliver_signals, limit))
+        runtime.completed_within([delivery], limit.total_seconds())
+
+    def _deliver_signals(self, limit: timedelta) -> None:
+        """Return once each pod that holds a signal has delivered it. If that is unknown, wait for `limit`."""
+        caller = self._caller
+        deadline = runtime.monotonic() + limit.total_seconds()
+        is_delivered = caller.alone
+        if not caller.alone:
+            from cw_snapshot.coordinator.standby.peers import release_signals  # gRPC is slow to import
+
+            with dropping(CwError):
+                is_delivered = release_signals(caller, limit)
+        if not is_delivered:
+            runtime.sleep(max(0.0, deadline - runtime.monotonic()))
+        elif caller.request.stop_signal:
+            await_delivery(caller.key)
+        runtime.sleep(deadlines.POLL.total_seconds())  # a restored tree gets it through its cw-init
 
     def _release_pod(self) -> None:
         """Let rank 0's pod deliver its signal, or exit, without waiting for this process."""
