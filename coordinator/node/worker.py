@@ -175,7 +175,7 @@ def tree_lock(begin: wire.Begin, settings: Settings) -> AbstractContextManager[N
     return job_lock(lock, begin.job)
 
 
-def _load_criu_messages() -> None:
+def load_criu_messages() -> None:
     """Import the protobuf classes of the bundled criu, for all workers. The spawner notices when their files
     are replaced. Any other criu is left for each worker to find, because a bundle may be installed later.
     """
@@ -200,7 +200,7 @@ def main(arguments: Sequence[str]) -> int:
     set_up_logging("worker")
     if arguments[0] == spawner.SPAWNER:
         ignore_signals()
-        _load_criu_messages()
+        load_criu_messages()
         return spawner.serve(arguments, main, _PARTICIPANT_MODULES)
 
     fd, node, *_ = arguments

@@ -101,5 +101,8 @@ def set_up_process() -> None:
 
 
 if __name__ == "__main__":
+    from cw_snapshot.coordinator.node.worker import load_criu_messages
+
     set_up_process()
+    load_criu_messages()  # a job of one container is taken and restored in its attendant
     sys.exit(forked_handlers.run(main))

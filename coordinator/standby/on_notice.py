@@ -124,7 +124,9 @@ def _take(caller: StandbyClient) -> None:
     caller.log(f"saved as {report.snapshot}")
 
 
-def _wait_for_coordinator(caller: StandbyClient, grace_left: timedelta, is_held: Callable[[], bool] = lambda: True) -> None:
+def _wait_for_coordinator(
+    caller: StandbyClient, grace_left: timedelta, is_held: Callable[[], bool] = lambda: True
+) -> None:
     """Forward a preemption notice to the standby of the job's tree 0, and wait until the resulting take has
     stopped this tree or the grace period is over. Any of the job's containers may get a notice, but only tree
     0's standby starts a take.

@@ -28,7 +28,13 @@ from cw_snapshot.coordinator.cluster.versions import refuse_other_versions
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.surveys import WAKE, NoticeSummary, WakeQuestion
-from cw_snapshot.coordinator.protocol.messages.topics import CONTAINERS, RELEASE_SIGNAL, ContainerTreesAnswer, JobQuestion, TreeQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    CONTAINERS,
+    RELEASE_SIGNAL,
+    ContainerTreesAnswer,
+    JobQuestion,
+    TreeQuestion,
+)
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby

@@ -43,12 +43,17 @@ LIMITS = SocketLimits(
 _MODULES = (
     "node.phases.nccl_take",
     "node.phases.restore",
+    "operations.local_executor",
     "standby.on_begin",
     "standby.on_ended",
     "standby.on_notice",
 )
 _CLUSTER_MODULES = (
+    "cluster.caches.replication",
+    "cluster.caches.saves",
+    "diagnostics.cluster_checks",
     "operations.cluster_executor",
+    "operations.local_caches",
     "schedulers.kubernetes.dead_nodes",
     "standby.unchanged.on_adopt",
     "standby.unchanged.on_fault",

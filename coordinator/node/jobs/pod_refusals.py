@@ -41,4 +41,6 @@ def check_signal(record: JobRecord | None) -> None:
 def has_stop_signal(standby: str) -> bool:
     """Return whether the wrapped pod's standby with this key has delivered the stop signal to its job."""
     pid = pid_of(standby)
-    return pid is not None and any(descriptor.target.startswith(_MARK) for descriptor in procfs.descriptors(pid))
+    return pid is not None and any(
+        descriptor.target.startswith(_MARK) for descriptor in procfs.descriptors(pid)
+    )

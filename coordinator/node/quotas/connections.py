@@ -161,8 +161,8 @@ class ConnectionServer:
         """The connections that have sent something, and wait for room to be read."""
 
     def serve(self, listener: socket.socket) -> None:
-        """Accept connections for ever, and start a process to serve each. Those that are executed are children
-        of the calling thread.
+        """Accept connections for ever, and start a process to serve each. Executed ones are children of the
+        calling thread.
         """
         self._events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
         while True:

@@ -39,6 +39,14 @@ def test_a_successor_that_comes_before_the_first_save_waits_for_it(run):
     assert not run.api.events, "no saved work was given up"
 
 
+@pytest.mark.parametrize(("after", "answer"), [(0.1, "resume"), (0.01, "wait")])
+def test_a_new_pod_gets_a_census_of_its_own_at_a_bounded_rate(run, after, answer):
+    run.begin(has_snapshot=True)
+    run.replace_b()
+    assert run.ask("a") == "resume"
+    assert run.ask("c", after=after) == answer
+
+
 def test_a_signal_is_not_held_for_an_absent_agent_or_a_deleted_job(run):
     run.begin(has_snapshot=True)
     assert run.stop("b", has_handler=True).save.is_open

@@ -25,8 +25,8 @@ from cw_snapshot.coordinator.node.quotas.connections import claim_slot
 def handle(client):
     claim_slot("begin")
     client.send(json.dumps([os.getppid(), "colorsys" in sys.modules]).encode())
-    while client.send(client.recv(9)):
-        pass
+    while message := client.recv(9):
+        client.send(message)
 
 sys.exit(forked_handlers.run(handle))
 """

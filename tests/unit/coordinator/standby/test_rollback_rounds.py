@@ -10,15 +10,18 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.cluster import agents
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node.jobs import rollback_trees
 from cw_snapshot.coordinator.protocol.messages.surveys import PresenceSummary
 from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_stayed, order_rollback
-from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry
 from cw_snapshot.coordinator.recovery import container_rollback
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.standby.gathering import StandbyGatherer
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.waiting import recovery_steps, spare, stay
+from cw_snapshot.coordinator.standby.waiting.arrival import ArrivalWatch
 from tests.support.coordinator.container_answers import OWNER, answer, tree, waiting
 from tests.support.coordinator.scripted_agents import ScriptedAgents
 
@@ -120,13 +123,48 @@ def test_ended_survivors_pause_before_they_look(
     mark_stayed(caller.stayed.record)
     if is_ordered:
         order_rollback(caller.stayed.record, {"no_replay": ""})
-    shared = SimpleNamespace(look=MagicMock(return_value=None))
+    shared = SimpleNamespace(look=MagicMock(return_value=None), is_surveyor=True)
+    look_once(monkeypatch, caller, shared)
+    assert shared.look.call_count == looks
+
+
+def look_once(monkeypatch, caller, shared):
+    """Run the watch in this thread, until its first pause. Return the standbys that it has woken."""
+    woken = []
     monkeypatch.setattr(stay, "SharedSurvey", lambda *_: shared)
-    # The watch runs in this thread, and ends in its first pause.
+    monkeypatch.setattr(stay, "wake", lambda _, place: woken.append(place))
     monkeypatch.setattr(runtime, "new_event", MagicMock())
     monkeypatch.setattr(runtime, "start_thread", lambda work, **_: work())
-    with stay.watch_for_loss(caller):
-        assert shared.look.call_count == looks
+    with stay.watch_for_loss(caller, MagicMock()):
+        return woken
+
+
+@pytest.mark.parametrize(("trees", "woken"), [(2, ["n4/8-1"]), (3, [])])
+def test_a_new_standby_wakes_the_surveyor_unless_the_job_is_large(monkeypatch, caller, cluster, trees, woken):
+    caller.request.trees = trees
+    caller.stayed = None
+    shared = SimpleNamespace(look=lambda *_: None, is_surveyor=False, surveyor="n4/8-1")
+    assert look_once(monkeypatch, caller, shared) == woken
+
+
+@pytest.mark.parametrize("all_wait", [True, False])
+def test_the_surveyor_wakes_tree_0_once_all_wait(monkeypatch, caller, cluster, all_wait):
+    monkeypatch.setattr(agents, "DIRECT_NODES", 3)
+    if all_wait:
+        cluster.answers["n2"] = answer(killed(1), waiting=[waiting("n2", 1)])
+    shared = SimpleNamespace(look=lambda _cluster, survey, _pause: survey(), is_surveyor=True)
+    assert look_once(monkeypatch, caller, shared) == ["n1/8-1"] * all_wait
+
+
+def test_a_wake_ends_one_wait(tmp_path, caller):
+    caller.key = "8-1"
+    caller.standbys = StandbyRegistry(tmp_path)
+    caller.own_tree.return_value = None
+    arrival = ArrivalWatch(caller)
+    rollback_trees.wake("n1", Settings(tmp_path), {"standby": "8-1"})
+    assert not arrival.wait(3600)
+    assert arrival.is_woken and arrival.look_now.is_set()
+    assert not arrival.wait(0) and not arrival.is_woken
 
 
 def test_a_look_is_one_round_once_the_survivors_are_ended(caller, cluster):

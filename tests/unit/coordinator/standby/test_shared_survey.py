@@ -114,7 +114,7 @@ def test_a_large_job_is_not_surveyed_during_its_restore(monkeypatch, trees, answ
     # The watch looks once, in this thread.
     monkeypatch.setattr(runtime, "new_event", MagicMock())
     monkeypatch.setattr(runtime, "start_thread", lambda work, **_: work())
-    with stay.watch_for_loss(caller):
+    with stay.watch_for_loss(caller, MagicMock()):
         sight = spare.SpareWatch(caller, 0).look(PAUSE)
     assert shared().look.call_count == surveys
     assert sight is (None if surveys else spare.ObservedJobState.GATHERS)

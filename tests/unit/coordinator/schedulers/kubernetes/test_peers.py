@@ -8,8 +8,9 @@ import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesConfig
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
-from cw_snapshot.coordinator.protocol.tls import CertificateError
+from cw_snapshot.coordinator.protocol.tls import CertificateError, TlsIdentity
 from cw_snapshot.coordinator.schedulers.kubernetes.certificates import issue
 from cw_snapshot.coordinator.schedulers.kubernetes.peers import ClusterFileWriter, addresses_of
 
@@ -78,3 +79,25 @@ def test_the_cluster_file_has_the_nodes_zones(
     ClusterFileWriter(api, "ours", "agents", tmp_path).refresh(0)
     file = ClusterFile.load(tmp_path / "cluster.json")
     assert (file.zones, file.warnings) == ({"a": "west"}, ())
+
+
+def test_an_unready_node_is_called_only_if_its_kernel_answers(
+    api: KubernetesApi, answers: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers[SLICES] = slices(ready="127.0.0.1", without_kubelet="127.0.0.2", dead="127.0.0.3")
+    for endpoint in answers[SLICES]["items"][0]["endpoints"]:
+        endpoint["conditions"] = {"serving": endpoint["nodeName"] == "ready"}
+    ClusterFileWriter(api, "ours", "agents", tmp_path).refresh(0)
+    cluster = Cluster.load(tmp_path / "cluster.json")
+    probed = []
+
+    def try_port(host: str, _port: int, _seconds: float) -> None:
+        probed.append(host)
+        if host == "127.0.0.3":
+            raise TimeoutError
+
+    monkeypatch.setattr(runtime, "try_port", try_port)
+    monkeypatch.setattr(TlsIdentity, "client", lambda _: None)
+    clients = cluster.new_clients(list(cluster.nodes))
+    assert [node for node, client in clients.items() if client.known_error] == ["dead"]
+    assert sorted(probed) == ["127.0.0.2", "127.0.0.3"]
