@@ -9,7 +9,7 @@ from functools import cache, partial
 
 from cw_snapshot.coordinator.config.open_repository import repository_url
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
-from cw_snapshot.coordinator.dataplane.cache.read_backend import NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.dataplane.request_limits import request_limits
@@ -40,8 +40,13 @@ def through_caches(
         return replace(
             context, repository=lambda: Repository(write_behind(), config, key), behind=write_behind
         )
-    if isinstance(request, NodeRestoreRequest) and isinstance(repository, CachedRepository):
-        locations = repository.cache_locations(request.snapshot, request.manifest)
+    # Prefetched packs, and those of older takes, help also with a snapshot that no cache has pinned.
+    may_have_packs = isinstance(repository, CachedRepository) or agent_cache.cache.entries(request.job)
+    if isinstance(request, NodeRestoreRequest) and may_have_packs:
+        agent_cache.cache.end_prefetches(request.job)
+        locations = CacheLocations(request.job, peers={}, objects={})
+        if isinstance(repository, CachedRepository):
+            locations = repository.cache_locations(request.snapshot, request.manifest)
         open_caches = partial(
             NearestFirstBackend, repository_url(settings), locations, agent_cache.node, agent_cache.cache
         )

@@ -10,7 +10,7 @@ import ctypes
 import errno
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 import grpc
@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.kubernetes.admission.wrapping import DRIVER
 from cw_snapshot.coordinator.kubernetes.driver import kubelet_subset_pb2 as kubelet
+from cw_snapshot.coordinator.kubernetes.driver.prefetching import PodPrefetches
 from cw_snapshot.errors import CwError, UsageError
 
 _log = logging.getLogger(__name__)
@@ -44,12 +45,15 @@ class StandbyVolume:
         pod's containers before it has all its volumes.
     """
 
-    def __init__(self, source: Path, node: str, must_delay: Callable[[str, str], bool]) -> None:
+    def __init__(
+        self, source: Path, node: str, must_delay: Callable[[str, str], bool], prefetches: PodPrefetches
+    ) -> None:
         if not os.statvfs(source).f_flag & os.ST_RDONLY:
             raise UsageError(what=f"{source} is writable; --read-only-dir needs a read-only mount")
         self._source = source
         self._node = node
         self._must_delay = must_delay
+        self._prefetches = prefetches
 
     def get_info(self, _request: bytes) -> bytes:
         return kubelet.PluginInfo(
@@ -72,17 +76,18 @@ class StandbyVolume:
         target = Path(volume.target_path)
         target.mkdir(exist_ok=True)
         if not target.samefile(self._source):
-            self._delay(volume.volume_context)
+            # Only a CSIDriver with `podInfoOnMount` is told these.
+            namespace = volume.volume_context.get("csi.storage.k8s.io/pod.namespace")
+            pod = volume.volume_context.get("csi.storage.k8s.io/pod.name")
+            if namespace and pod:
+                self._delay(namespace, pod)
+                self._prefetches.begin(target, namespace, pod)
             check(
                 LIBC.mount(bytes(self._source), bytes(target), None, ctypes.c_ulong(_MS_BIND), None), "mount"
             )
         return b""
 
-    def _delay(self, context: Mapping[str, str]) -> None:
-        namespace = context.get("csi.storage.k8s.io/pod.namespace")
-        pod = context.get("csi.storage.k8s.io/pod.name")
-        if not (namespace and pod):  # only a CSIDriver with `podInfoOnMount` is told them
-            return
+    def _delay(self, namespace: str, pod: str) -> None:
         deadline = runtime.monotonic() + _LONGEST_CALL
         with dropping(CwError):  # a pod must start also while the API server is away
             while self._must_delay(namespace, pod):
@@ -92,6 +97,7 @@ class StandbyVolume:
 
     def unpublish(self, request: bytes) -> bytes:
         target = Path(kubelet.NodeUnpublishVolumeRequest.FromString(request).target_path)
+        self._prefetches.end_for_volume(target)
         # The result is ignored: the call fails if nothing is mounted. If it fails otherwise, so will rmdir.
         LIBC.umount2(bytes(target), _MNT_DETACH | _UMOUNT_NOFOLLOW)
         with dropping(FileNotFoundError):

@@ -137,6 +137,8 @@ class PodDriver:
     settings: Settings
     control: PodRunControl
     node: str
+    end_prefetch: Callable[[str, str], None] = field(default=lambda _namespace, _pod: None)
+    """Is told the namespace and name of each pod that does not wait for a restore."""
     _was_away: runtime.Event = field(default_factory=runtime.new_event, init=False)
     """Set if a pod's `start` has got no answer."""
 
@@ -195,6 +197,8 @@ class PodDriver:
             order = self.control.start(pod, question.number)
             answer, items = self._start(question, order, pid)
             log(order.line)
+            if order.answer not in (PodStart.WAIT, PodStart.RESUME):
+                self.end_prefetch(pod.namespace, pod.name)
             return answer, items + order.attempt.options() + ["--refused"] * order.is_refused
         if question.kind == "term":
             return self._term(question, standby), []

@@ -37,6 +37,15 @@ def _start_self_check(node: str | None, settings: Settings, *, serves_pods: bool
     )
 
 
+def _start_prefetching(node: str | None, settings: Settings) -> None:
+    """In Kubernetes, fetch the snapshots of the wrapped pods that come to this node."""
+    from cw_snapshot.coordinator.records.store.opening import kubernetes_api
+    from cw_snapshot.coordinator.standby.unchanged.arrivals import prefetch_for_pods
+
+    if node and kubernetes_api(settings):
+        prefetch_for_pods(node, settings)
+
+
 @command("agent", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "the agent could not start"})
 @settings_options("threads", "limit_memory", "cluster")
 @click.option("--node", help="This node's name in the cluster and in its certificate.")
@@ -126,6 +135,7 @@ def agent_command(
 
             serve_standbys(standby_dir, context.settings, node)
             watch_waiting_pods(context.settings)
+            _start_prefetching(node, context.settings)
         if server and node and (context.settings.state_dir / RULES_FILE).exists():
             from cw_snapshot.coordinator.slurm.node.service import serve_tasks
 

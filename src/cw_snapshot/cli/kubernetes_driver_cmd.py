@@ -51,6 +51,7 @@ def kubernetes_driver_command(
         --read-only-dir /opt/cws-read-only --kubelet-dir /var/lib/kubelet
     """
     from cw_snapshot.coordinator.kubernetes.driver.csi import StandbyVolume, serve_kubelet
+    from cw_snapshot.coordinator.kubernetes.driver.prefetching import PodPrefetches
     from cw_snapshot.coordinator.kubernetes.driver.run_control import PodRunControl
     from cw_snapshot.coordinator.kubernetes.driver.service import PodDriver
     from cw_snapshot.coordinator.node.gpu import fleet_start
@@ -61,9 +62,10 @@ def kubernetes_driver_command(
     api = KubernetesApi.in_cluster()
     documents = PodRunDocuments(KubernetesStore(api, runs_namespace(namespace)))
     control = PodRunControl(api, documents, namespace, partial(fleet_start.published, context.settings))
-    volume = StandbyVolume(read_only_dir, node, control.must_delay_init_containers)
+    prefetches = PodPrefetches(control, context.settings.state_dir)
+    volume = StandbyVolume(read_only_dir, node, control.must_delay_init_containers, prefetches)
     context.prepare_state_dir()
-    PodDriver(context.settings, control, node).serve(standby_dir)
+    PodDriver(context.settings, control, node, prefetches.end).serve(standby_dir)
     # Serve volumes last. A pod starts once it has its volume, and asks the service above whether to resume.
     server = serve_kubelet(volume, kubelet_dir)
     signal.signal(signal.SIGTERM, lambda *_: server.stop(None))
