@@ -178,11 +178,15 @@ class Kubernetes:
         """The node controller would say so too, but it is told to be patient with this slow machine."""
         silent = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}})
         self.kubectl("patch", "node", node, "--subresource=status", "-p", silent)
+        self.mark_unready("cw-snapshot", node)
+
+    def mark_unready(self, namespace: str, node: str) -> None:
+        """Do to a namespace's pods what the node controller does on a silent node."""
         unready = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "False"}]}})
-        for pod in self.pods("cw-snapshot"):
+        for pod in self.pods(namespace):
             if pod["spec"].get("nodeName") == node:
                 name = pod["metadata"]["name"]
-                self.run("patch", "pod", name, "-n", "cw-snapshot", "--subresource=status", "-p", unready)
+                self.run("patch", "pod", name, "-n", namespace, "--subresource=status", "-p", unready)
 
     def offer_gpus(self) -> None:
         """Give each node 8 GPUs, which are only a number for the scheduler."""
