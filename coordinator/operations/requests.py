@@ -13,13 +13,14 @@ from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.operations.reports import TakeReport
     from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
     from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
     from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault
+    from cw_snapshot.storage.catalog.repository import Repository
 
 
 class SaveTarget(Enum):
@@ -132,6 +133,12 @@ class RestoreRequest:
     """If set, a whole checkpoint that the job has written after this time, and after the snapshot, refuses
     the restore, with the code of `OwnCheckpointIsNewerError`, before any file is changed.
     """
+    commit: Commit | None = field(default=None, repr=False, compare=False)
+    """The commit of `snapshot`, if the caller has just read it."""
+
+    def read_commit(self, repository: Repository) -> Commit:
+        """Return the commit of `snapshot`. The repository is asked only if the request has none."""
+        return self.commit or repository.read_commit(self.snapshot)
 
     @property
     def is_placed(self) -> bool:

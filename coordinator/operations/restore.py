@@ -107,7 +107,7 @@ def _attempt(
     if request.files is FilePolicy.REDIRECT and request.redirect_to is None:
         raise UsageError(what="--files redirect needs a folder")
     executor.store.refuse_if_running(request.snapshot.job)
-    commit = repository.read_commit(request.snapshot)
+    commit = request.read_commit(repository)
     require_kind(commit, EntryKind.SNAPSHOT)
     check_targets(commit, request.into)
     if not request.is_placed:

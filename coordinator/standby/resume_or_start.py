@@ -171,7 +171,7 @@ class _NextIncarnation:
         if is_rollback:
             from cw_snapshot.coordinator.standby.waiting.stay import prepare_replay
 
-            replay = prepare_replay(caller, repository.read_commit(request.snapshot), gathered.nodes)
+            replay = prepare_replay(caller, request.read_commit(repository), gathered.nodes)
             # A replay can skip a step that saved a checkpoint only if those files are still there.
             request = replace(request, keeps_checkpoints=replay is not None)
 

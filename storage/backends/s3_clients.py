@@ -16,6 +16,7 @@ import botocore.session
 from botocore.auth import AUTH_TYPE_MAPS, S3SigV4Auth
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, CredentialRetrievalError
+from botocore.loaders import Loader, create_loader
 from botocore.utils import parse_timestamp
 
 from cw_snapshot.storage.backends.clouds import google_s3
@@ -41,6 +42,21 @@ _PYTHON_SIGNER = "cw-snapshot-s3v4"
 AUTH_TYPE_MAPS[_PYTHON_SIGNER] = S3SigV4Auth
 
 
+def _load_models() -> Loader:
+    """Return a loader that has read botocore's descriptions of S3 and of the endpoints."""
+    loader = create_loader(os.environ.get("AWS_DATA_PATH"))
+    for kind in ("service-2", "endpoint-rule-set-1"):
+        loader.load_service_model("s3", kind)
+    loader.load_data("endpoints")
+    return loader
+
+
+_MODELS = _load_models()
+"""Shared by all sessions, since reading the models is most of a client's cost. It is filled at the import,
+which an agent's spawner and a page worker do before anybody waits for them.
+"""
+
+
 class S3Clients:
     """Creates boto3 clients that share one endpoint and one set of credentials, and never retry. Not
     thread-safe.
@@ -59,6 +75,8 @@ class S3Clients:
             timestamp_parser=_parse_time
         )
         self._session = boto3.session.Session(botocore_session=core_session)
+        # Only now, because each session of boto3 adds a folder to the loader that it finds.
+        core_session.register_component("data_loader", _MODELS)
         _find_credentials(core_session)
         self._keys: Any = core_session.get_credentials()
         self._key_sources = core_session.get_component("credential_provider")

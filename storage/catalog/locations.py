@@ -33,9 +33,6 @@ from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
 
-_HEADS_PER_THREAD = 8
-"""The fewest requests for which another thread is started."""
-
 
 def read_locations(repository: Repository, digest: str) -> list[IndexedPack]:
     """Return the packs that one tree stored or reused.
@@ -47,7 +44,7 @@ def read_locations(repository: Repository, digest: str) -> list[IndexedPack]:
 
 def object_sizes(backend: Backend, names: Sequence[str]) -> list[int | None]:
     """Return the size of each object in bytes, or None if it is missing. Asks the store in parallel."""
-    threads = min(MANY_REQUEST_THREADS, len(names) // _HEADS_PER_THREAD)
+    threads = min(MANY_REQUEST_THREADS, len(names))
     if threads < 2:
         return [backend.head(name) for name in names]
     pool = ThreadPoolExecutor(threads, "cw-head")

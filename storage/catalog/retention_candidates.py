@@ -69,8 +69,12 @@ def load_candidates(
 
     :param damaged: called for a commit that can't be read; unless it raises, that snapshot is left out.
     """
-    pinned = list_pins(repository)
-    bad = bad_snapshots(repository)
+    if not refs:
+        return []
+    jobs = {ref.job for ref in refs}
+    only_job = jobs.pop() if len(jobs) == 1 else None  # then other jobs' pins and marks cost nothing (P12)
+    pinned = list_pins(repository, only_job)
+    bad = bad_snapshots(repository, only_job)
     commits, problems = repository.read_commits(refs)
     for problem in problems:
         damaged(problem)

@@ -60,6 +60,7 @@ def test_another_try_helps(store: S3Backend, proxy: Proxy, faults: list[Fault]) 
         lambda: store.put_if_absent(secrets.token_hex(4), DATA),
         lambda: store.get_range("there", 5, 250_000) == DATA[5:250_005],
         lambda: store.get_range("there") == DATA,
+        lambda: store.get_whole("there", len(DATA)) == DATA,
         lambda: store.head("there") == len(DATA),
         lambda: [found.name for found in store.list("")],
         lambda: store.delete("gone"),
@@ -80,6 +81,7 @@ def test_an_answer_that_breaks_off_is_never_taken_for_whole(
     for verb, expected in (
         (lambda: bytes(store.get_range("there")), DATA),
         (lambda: bytes(store.get_range("there", 7, 200_000)), DATA[7:200_007]),
+        (lambda: store.get_whole("there", len(DATA)), DATA),
         (lambda: store.head("there"), len(DATA)),
         (lambda: store.head("not-there"), None),
         (

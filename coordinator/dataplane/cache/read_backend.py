@@ -150,13 +150,15 @@ class NearestFirstBackend(ForwardingBackend):
         self._read_listings_for(name)
         if name in self._sizes:
             return self._sizes[name]
-        # Objects under LOCATIONS and METADATA are only shortcuts, which a reader can do without. Report them
-        # as missing, so that a restore from the caches does not wait for a store that may be unreachable.
-        if name.startswith(layout.LOCATIONS) and self.where.whole:
-            return None
-        if name.startswith(layout.METADATA) and self.where.objects:
-            return None
-        return super().head(name)
+        return None if self._does_without(name) else super().head(name)
+
+    def _does_without(self, name: str) -> bool:
+        """Return whether an object that no cache has counts as missing. Those under LOCATIONS and METADATA
+        are only shortcuts, for which a restore from the caches must not wait: the store may be unreachable.
+        """
+        if name.startswith(layout.LOCATIONS):
+            return self.where.whole
+        return name.startswith(layout.METADATA) and bool(self.where.objects)
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
         if not self.where.whole:
@@ -170,6 +172,16 @@ class NearestFirstBackend(ForwardingBackend):
 
     def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
         return self._get(name, offset, len(buffer), buffer)
+
+    def get_whole(self, name: str, limit: int) -> Bytes | int:
+        self._read_listings_for(name)
+        if name in self._sizes or self._does_without(name):
+            return super().get_whole(name, limit)
+        data = self._store().get_whole(name, limit)
+        if not isinstance(data, int):
+            with self._lock:
+                self.source_bytes["store"] += len(data)
+        return data
 
     @property
     def read_size(self) -> int:

@@ -145,6 +145,7 @@ def _restore_newest(
             wins_after = interruption.checkpoint_wins_after(commit, is_fallback=ref != tried[0])
             request = replace(
                 request,
+                commit=commit,
                 checkpoint_wins_after=wins_after,
                 ended_by=interruption.ended_by,
                 restarted_at=interruption.restarted_at,

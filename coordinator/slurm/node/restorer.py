@@ -434,7 +434,7 @@ class StepRestorer:
         # Slurm starts a job again only when each of its old nodes has ended it, or is down.
         old_job = self._jobs.cluster.find(ref.job)
         former_nodes = set(old_job.nodes if old_job else ())
-        commit = repository.read_commit(ref)
+        commit = request.read_commit(repository)
         former_nodes.update(tree.node for tree in commit.nodes)
         # A start from the top puts checkpoints back from outside the container, by the same paths.
         has_own_paths = any(task.get("has_own_paths") for task in survey.tasks)

@@ -67,6 +67,15 @@ class BackendConformance:
         assert bytes(backend.get_range("a")) == b""
         assert bytes(backend.get_range("a", 0, 0)) == b""
 
+    def test_a_whole_object_is_read_up_to_a_limit(self, backend: Backend) -> None:
+        backend.put("a", b"hello")
+        backend.put("empty", b"")
+        assert backend.get_whole("a", 4) == 5
+        assert backend.get_whole("a", 5) == b"hello"
+        assert backend.get_whole("empty", 0) == b""
+        with pytest.raises(ObjectMissingError):
+            backend.get_whole("missing", 5)
+
     def test_large_objects(self, backend: Backend) -> None:
         data = bytes(range(256)) * (3 << 12)
         backend.put("a", data)

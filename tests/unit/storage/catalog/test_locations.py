@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 from datetime import timedelta
 
@@ -16,7 +17,14 @@ from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.read.metadata import load_metadata
 from cw_snapshot.storage.read.reader import TreeReader, load_manifest
 from cw_snapshot.storage.write import writer
-from tests.support.storage.doubles import MemoryBackend, PageRecorder, pages_of, random_pages, run_prune
+from tests.support.storage.doubles import (
+    FaultyBackend,
+    MemoryBackend,
+    PageRecorder,
+    pages_of,
+    random_pages,
+    run_prune,
+)
 from tests.support.storage.job_takes import holds, reads_index, store_job, watched
 
 DATA, OTHER = random_pages(300, 1), random_pages(300, 2)
@@ -118,6 +126,12 @@ def test_the_metadata_of_a_large_tree_is_read_without_its_manifest(
     assert {name for _, name in requests} == {backend.only("metadata/")}
     backend.flip(backend.only("metadata/"), 30)
     assert load_metadata(repository, large.ref) == {"tree": 0}
+
+
+def test_the_packs_of_a_small_tree_are_looked_for_at_once(backend: MemoryBackend) -> None:
+    together = threading.Barrier(5, timeout=30)
+    waiting = FaultyBackend(backend, before=lambda *_: together.wait())
+    assert object_sizes(waiting, [f"a/{number}" for number in range(5)]) == [None] * 5
 
 
 def test_sizes_are_in_the_order_of_the_names(backend: MemoryBackend) -> None:
