@@ -15,7 +15,7 @@ import pytest
 
 from cw_snapshot.errors import ExitCode
 from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
-from tests.support.engine import Engine, consecutive
+from tests.support.engine import COUNTER, Engine, consecutive, shared_memory_files
 from tests.support.lab.cluster import EXCHANGE, Cluster, by_step
 from tests.support.s3 import servers
 from tests.support.s3.proxy import Fault, Proxy, Status, proxy_to
@@ -55,6 +55,31 @@ def test_a_job_comes_back_from_a_bucket(engine: Engine, seaweedfs: Server, place
     engine.ok("verify", report["snapshot"])
     engine.stop("counter")
     assert consecutive(engine.log("counter")) or len(set(engine.log("counter"))) > 6
+
+
+def test_a_restore_asks_for_each_object_once(engine: Engine, proxy: Proxy, place: str) -> None:
+    """Most of these requests follow each other, and the job is down for each round trip."""
+    use(engine, f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}")
+    opening = "from multiprocessing.shared_memory import SharedMemory as Block"
+    blocks = "blocks = [Block(create=True, size=64) for _ in range(30)]"
+    filling = "for number, block in enumerate(blocks, 1): block.buf[0] = number"
+    engine.job("job", [sys.executable, "-u", "-c", "\n".join([opening, blocks, filling, COUNTER])])
+    engine.wait_lines("job", 3)
+    engine.take("job")
+    files = {path: path.read_bytes() for path in shared_memory_files(engine.root("job"))}
+    assert len(files) == 30
+    engine.stop("job")
+    for path in files:
+        path.unlink()
+
+    proxy.requests.clear()
+    engine.restore("latest:job")
+    engine.wait_lines("job", 3)
+    assert files == {path: path.read_bytes() for path in files}
+    asked = Counter(re.findall(rf"^(\w+) /{BUCKET}/{place}/(\w+)", "\n".join(proxy.requests), re.MULTILINE))
+    assert {kind for verb, kind in asked if verb == "HEAD"} == {"packs"}, asked
+    assert asked["GET", "config"] == asked["GET", "manifests"] == asked["GET", "locations"] == 1, asked
+    assert asked["GET", "packs"] < len(files) / 2, asked
 
 
 @pytest.mark.slow

@@ -11,14 +11,13 @@ from collections.abc import Iterable, Iterator
 
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_restore import ParallelRestore
 from cw_snapshot.coordinator.dataplane.prefetch_threads import prefetch_threads
-from cw_snapshot.coordinator.dataplane.request_limits import restore_memory
+from cw_snapshot.coordinator.dataplane.request_limits import request_limits, restore_memory
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
+from cw_snapshot.coordinator.node.phases.restoring.stored_files import StoredFiles
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 from cw_snapshot.coordinator.protocol.messages.restore import (
     RestorePagesResult,
 )
-from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.files.take import at_rest
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.memory.staging.family_staging import is_worth_staging
@@ -102,17 +101,18 @@ class RestoreStreams:
         }
         reader.restore_pages(tree_restore.image_sinks(sizes), threads=self._settings.threads)
 
-        def write_stored(record: FileRecord, target: int) -> None:
-            sink = FileSink(target, sizes[record.carried])
-            try:
-                reader.restore_pages({record.carried: sink}, threads=self._settings.threads)
-            finally:
-                sink.close()
-
-        tree_restore.prepare(write_stored, snapshot)
+        tree_restore.prepare(StoredFiles(reader, self._settings.threads).write, snapshot)
         if families:
             with tree_restore.family_sinks(families) as sinks:
-                reader.restore_pages(sinks, threads=self._settings.threads, prefetcher=self._prefetcher)
+                downloads = request_limits(self._settings)
+                reader.restore_pages(
+                    sinks,
+                    threads=self._settings.threads,
+                    prefetcher=self._prefetcher,
+                    downloads=downloads.most,
+                    first_downloads=downloads.first,
+                    memory=self._memory.downloads,
+                )
                 self._prefetch(self._small_process_streams())
 
     def write_pages(self, tree_restore: TreeRestore) -> RestorePagesResult:
