@@ -50,7 +50,7 @@ class Job:
 JOBS = (
     Job("large", 2, 4096, 1.0, 1.1, 1.4),
     Job("1rank", 1, 4096),
-    Job("small", 2, 512, agent_goal=1.7),
+    Job("small", 2, 512, agent_goal=1.5),
 )
 """Memory that is mostly tensors (1 GiB a rank), the same in one rank, and a job that is mostly
 libraries and forked loader workers, which plain criu leaves shared."""

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import LOSS, NOT_RESTORABLE, Finding, merge_similar
-from cw_snapshot.snapshot.preflight.prediction.predict import Prediction
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.preflight.prediction.predict import Prediction
 
 
 class SnapshotLostError(CwError):

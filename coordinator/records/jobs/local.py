@@ -49,10 +49,10 @@ from cw_snapshot.coordinator.records.liveness import (
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError, running_restore
 from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.findings import FindingJson
+    from cw_snapshot.snapshot.process.launch import LaunchedTree
 
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 MAX_LABELS = 256
@@ -197,6 +197,8 @@ class JobRecord:
     @property
     def root_pid(self) -> int:
         """Return the pid of the job's root process, as seen from this process's pid namespace."""
+        from cw_snapshot.snapshot.process.launch import host_pid  # late: most commands need no criu
+
         return host_pid(self.init, self.root)
 
 

@@ -236,7 +236,13 @@ def reset(name: str, targets: Mapping[str, str], *, nat: bool) -> None:
     The kernel tracks a connection to a dead node for minutes or days. A new one that happened to get the same
     source port would inherit its NAT, and go to that node.
     """
-    listing = "".join(nft.chain_rules(family, name, "output") for family in ("ip", "ip6"))
+    try:
+        families = [family for family, table in nft.list_tables() if table == name]
+    except nft.NftError as error:
+        raise TranslationFailedError(why=error) from error
+    if not families and not targets:  # each run of nft takes some 10 ms, and a restore's trees wait for it
+        return
+    listing = "".join(nft.chain_rules(family, name, "output") for family in families)
     before = {*_REDIRECTION.findall(listing), *read_map(name).items()} if listing else set()
     install(name, targets, nat=nat)
     if before:
