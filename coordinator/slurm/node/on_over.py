@@ -46,9 +46,13 @@ def answer(caller: CallingTask, wait_status: int) -> str:
     record = _current_record(caller)
     if record is None:
         return "pass"
-    is_signalled = caller.facts.state == "terminating"
-    if is_signalled and record.save == "saved":
+    if caller.facts.state == "terminating" and record.save == "saved":
         _await_sruns(caller.peer.pid)
+    return _judge_end(caller, record, wait_status)
+
+
+def _judge_end(caller: CallingTask, record: SlurmJobRecord, wait_status: int) -> str:
+    is_signalled = caller.facts.state == "terminating"
     missed = [step for step in record.resumable if step not in record.resumed_steps.values()]
     # A script that succeeds may leave a step running in the background.
     has_failed = wait_status or is_signalled or any(step.has_failed for step in record.left_unfinished)
