@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.kernel import procfs
 AGENT_VERSION = "CW_AGENT_VERSION"
 """The environment variable in which an agent's helpers inherit its version."""
 _HELPER = re.compile(rb"[^\0]+\0-I\0-m\0cw_snapshot\.coordinator\.[a-z.]+\.(saver|restorer|attendant)\0")
-_FORKED_HELPER = re.compile(r"cw-(saver|restorer|attendant)\n")
+_FORKED_HELPER = re.compile(r"cw-(saver|restorer)\n")
 """The names of those that the spawner has started (`programs.py`)."""
 _log = logging.getLogger(__name__)
 

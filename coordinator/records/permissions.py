@@ -27,7 +27,7 @@ _OUR_ENTRIES = frozenset(
     | {"operations-index.json", "operations-unpublished", "uses-cluster-store", "last-read", "fences.json"}
     | {"agent-cache.json", "caches-in-use", "gpu-verdicts", "leases", "mirror", "moves", "probes.json"}
     | {"recoveries", "same-step", "slurm-rules", "slurm-rules.new", "self-check", "unchanged"}
-    | {"gpu-drivers", "gpu-features", "removed-jobs", "slurm-gangs", "slurm-hooks"}
+    | {"gpu-drivers", "gpu-features", "removed-jobs", "slurm-gangs", "slurm-hooks", "arrivals"}
 )
 _AMBIGUOUS_ENTRIES = frozenset(
     {"agent.log", "cache", "network", "node-states", "outcomes", "runs", "saves", "slurm", "takes"}

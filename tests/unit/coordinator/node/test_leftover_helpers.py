@@ -24,6 +24,8 @@ def test_only_this_nodes_helpers_of_another_version_end(tmp_path):
         path = site / f"{module.replace('.', '/')}.py"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("print(flush=True); input(); print('alive')")
+    renaming = "open('/proc/self/comm', 'w').write('cw-saver'); print(flush=True); input()"
+    (site / "forked.py").write_text(renaming)
 
     with ExitStack() as stack:
 
@@ -38,12 +40,12 @@ def test_only_this_nodes_helpers_of_another_version_end(tmp_path):
             assert process.stdout.readline() == b"\n"
             return process
 
-        ending = [start(RESTORER), start(RESTORER, **{AGENT_VERSION: "9.9.9"})]
+        ending = [start(RESTORER), start(RESTORER, **{AGENT_VERSION: "9.9.9"}), start("forked")]
         staying = [
             start(RESTORER, **{AGENT_VERSION: this_build().version}),
             start(RESTORER, state=tmp_path / "of another agent"),
             start("cw_snapshot.coordinator.node.lease_guard"),
         ]
         end_helpers_of_other_versions(tmp_path)
-        assert [process.wait(30) for process in ending] == [-signal.SIGKILL] * 2
+        assert [process.wait(30) for process in ending] == [-signal.SIGKILL] * 3
         assert [process.communicate(b"\n")[0] for process in staying] == [b"alive\n"] * 3
