@@ -155,8 +155,9 @@ def _reason_in(summary: LossSummary, caller: StandbyClient, waited: timedelta, *
 def watch_for_loss(caller: StandbyClient, look_now: runtime.Event) -> Iterator[None]:
     """While a standby waits, have the job's surviving trees killed once it can be rolled back.
 
-    A standby that begins to wait wakes the surveyor, and that wakes the standby of tree 0 once all wait. A
-    large job does without: its surveyor would never rest while thousands arrive.
+    A new container's standby wakes the surveyor, and that wakes the standby of tree 0 once all wait. The
+    survivors wake nobody, or one node would get a call from each (P12). A large job does without: its
+    surveyor would never rest while thousands arrive.
 
     :param look_now: ends a pause.
     """
@@ -180,7 +181,8 @@ def watch_for_loss(caller: StandbyClient, look_now: runtime.Event) -> Iterator[N
                 if not can_skip_survey(caller, cluster):
                     survey = partial(_survey_and_act, caller, wakes_first=is_woken)
                     summary = shared.look(cluster, survey, pause)
-                if looks == 0 and is_woken and not shared.is_surveyor:
+                is_newcomer = looks == 0 and not caller.stayed
+                if is_newcomer and is_woken and not shared.is_surveyor:
                     wake(caller, shared.surveyor)
                 obstacle = logged_obstacle
                 if summary:
