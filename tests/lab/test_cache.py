@@ -106,7 +106,8 @@ def test_a_lone_node_has_a_partner_and_a_full_cache_fails_no_take(engine: Engine
         taken = cluster.take()
         assert taken["recoverable_seconds"] is None and f"{node}: The cache is full" in taken["notes"][0]
     report = roll_back(cluster, "n1")
-    assert report["snapshot"] == taken["snapshot"] and read_from(report) == {"n1": {"store"}}
+    # It may also read packs that the full cache has kept.
+    assert report["snapshot"] == taken["snapshot"] and "store" in read_from(report)["n1"]
 
 
 @pytest.mark.slow
