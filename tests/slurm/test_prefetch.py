@@ -54,7 +54,8 @@ def test_the_step_resumes_from_the_prefetched_packs(uncached):
         facts["source_bytes"] for facts in json.loads(record.read_text())["result"]["node_facts"].values()
     ]
     assert all(source["cache"] for source in sources)
-    assert sum(source["cache"] for source in sources) > 2 * sum(source["store"] for source in sources)
+    # Manifests still come from the store, and so does what a tree needs of its peer's pack.
+    assert sum(source["cache"] for source in sources) > sum(source["store"] for source in sources)
     (numbers,) = site.runs(job, "train0")
     assert numbers == list(range(len(numbers)))
 
