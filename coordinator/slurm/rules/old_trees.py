@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.calls.rounds import ask_all, ask_each, first_limit, slow_nodes
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all, ask_each
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -41,11 +41,8 @@ def _end_trees(cluster: Cluster, job: ClusterJob) -> None:
             questions.setdefault(node, {"job": job.id, "trees": []})["trees"].append(tree)
     with cluster.connect(list(questions)) as clients:
         requests = {node: (clients[node], questions[node]) for node in clients}
-        answers = ask_each(SLURM_DETAIN, requests, first_limit(len(requests)), only_reads=True)
-        repeated = {node: requests[node] for node in slow_nodes(cluster, answers)}
-        answers |= ask_each(SLURM_DETAIN, repeated, ANSWER_TIME, only_reads=True)
         calls = {}
-        for node, answer in answers.items():
+        for node, answer in ask_each(SLURM_DETAIN, requests, ANSWER_TIME, only_reads=True).items():
             for tree in () if isinstance(answer, CwError) else answer["trees"]:
                 _log.warning("%s: tree %d has outlived its attempt on %s, and is killed", job.id, tree, node)
                 calls[tree] = clients[node].end_call(job.id, tree, timedelta())
