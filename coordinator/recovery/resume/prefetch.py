@@ -106,4 +106,7 @@ def _questions(
 def _tell(cluster: Cluster, topic: Topic[_Question, NoAnswer], questions: Mapping[str, _Question]) -> None:
     with cluster.connect(list(questions)) as clients:
         addressed = {node: (client, questions[node]) for node, client in clients.items()}
-        ask_each(topic, addressed, CALL_TIMEOUT, only_reads=True)
+        answers = ask_each(topic, addressed, CALL_TIMEOUT, only_reads=True)
+    errors = [answer for answer in answers.values() if isinstance(answer, CwError)]
+    if errors:
+        _log.info("%s has failed on %d nodes, such as: %s", topic, len(errors), errors[0].message)
