@@ -126,8 +126,10 @@ gets a node declared dead.
 """
 PROBE = _SECOND
 """Time for a node's kernel to accept or refuse a connection."""
-UNREADY_PROBE = _SECOND / 10
-"""As `PROBE`, for a node that is reported to be down already. Each round of calls may wait this long."""
+UNREADY_PROBE = 1.2 * _SECOND
+"""As `PROBE`, for a node that is reported to be down already. Each round of calls may wait this long. It
+outlasts TCP's first retransmission, so that one lost packet does not hide a node that still runs a tree.
+"""
 GONE = 15 * _SECOND
 """How long a node must show no sign of life before a standby runs its job elsewhere."""
 SLOW_NODE = 600 * _SECOND
