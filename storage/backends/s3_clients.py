@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import suppress
-from datetime import datetime, timedelta
-from email.utils import parsedate_to_datetime
+from datetime import timedelta
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -17,7 +16,6 @@ from botocore.auth import AUTH_TYPE_MAPS, S3SigV4Auth
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, CredentialRetrievalError
 from botocore.loaders import Loader, create_loader
-from botocore.utils import parse_timestamp
 
 from cw_snapshot.storage.backends.clouds import google_s3
 from cw_snapshot.storage.backends.s3_address import S3Address
@@ -70,9 +68,6 @@ class S3Clients:
         # In the session, so that a role is assumed in the bucket's region too.
         core_session.set_config_variable(
             "region", address.region or core_session.get_config_variable("region") or _DEFAULT_REGION
-        )
-        core_session.get_component("response_parser_factory").set_parser_defaults(
-            timestamp_parser=_parse_time
         )
         self._session = boto3.session.Session(botocore_session=core_session)
         # Only now, because each session of boto3 adds a folder to the loader that it finds.
@@ -162,16 +157,6 @@ class S3Clients:
         )
         client.meta.events.register("before-call.s3.HeadBucket", _follow_no_redirect)
         return client
-
-
-def _parse_time(text: str) -> datetime:
-    """Parse a time in a response. botocore's own parser takes most of the CPU time of a listing."""
-    with suppress(AttributeError, ValueError):  # other services send numbers
-        if text.endswith("Z"):
-            return datetime.fromisoformat(f"{text[:-1]}+00:00")
-        if text.endswith(" GMT"):
-            return parsedate_to_datetime(text)
-    return parse_timestamp(text)
 
 
 def _find_credentials(session: botocore.session.Session) -> None:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
-from cw_snapshot.storage.backends import layout, s3_clients
+from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import CommitDamagedError, ObjectMissingError
@@ -41,20 +40,3 @@ def test_an_object_that_is_too_large_or_missing(store: MemoryStore) -> None:
     store.send_body = lambda *_: None  # a client that reads the body waits for it
     with pytest.raises(CommitDamagedError, match="it has 10 bytes, more than the 9 allowed"):
         layout.read_whole(backend, "ten", limit=9, damaged=CommitDamagedError)
-
-
-def test_a_listing_needs_no_general_parser_of_times(
-    store: MemoryStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dateutil.parser.parse", None)
-    store.objects["x/name"] = b""
-    (listed,) = open_backend(store.url).list("")
-    assert listed.modified == datetime(2026, 1, 1, tzinfo=UTC).timestamp()
-
-
-@pytest.mark.parametrize(
-    "text",
-    ["2026-01-01T00:00:00.000Z", "Thu, 01 Jan 2026 00:00:00 GMT", "2026-01-01T01:00:00+01:00", 1767225600],
-)
-def test_each_spelling_of_a_time(text: str) -> None:
-    assert s3_clients._parse_time(text) == datetime(2026, 1, 1, tzinfo=UTC)

@@ -25,9 +25,8 @@ from importlib import import_module
 from typing import Literal, TypeVar
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
-from cw_snapshot.coordinator.cluster.caches.inventory import CacheInventory, PinnedSnapshot
+from cw_snapshot.coordinator.cluster.caches.inventory import SHORT_TIMEOUT, CacheInventory, PinnedSnapshot
 from cw_snapshot.coordinator.cluster.caches.snapshots import in_order_with_cached, is_visible
-from cw_snapshot.coordinator.cluster.calls.rounds import first_limit
 from cw_snapshot.coordinator.config.open_repository import configured_keys, repository_name, repository_url
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import DURABLE, PARTNER, SUPERSEDED
@@ -199,7 +198,7 @@ def _survey_caches(
     cluster: Cluster, alive: Sequence[str], job: str, listing: Future[_StoreListing]
 ) -> CacheInventory:
     """Ask the nodes what they cache. Wait for slow nodes only if nothing else can offer a snapshot."""
-    inventory = CacheInventory(cluster, alive, job, first_limit(len(alive)))
+    inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
     if not inventory.errors:
         return inventory
     if any(map(inventory.is_complete, inventory.pinned.values())):

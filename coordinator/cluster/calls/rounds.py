@@ -90,14 +90,6 @@ def ask_each(
     return ask_all(calls, only_reads=only_reads)
 
 
-def first_limit(nodes: int) -> timedelta:
-    """Return a time limit for a round in which some of so many nodes may be dead, and whose
-    :func:`slow_nodes` are asked again. Most agents answer within it, and a dead node costs little more than
-    its probe.
-    """
-    return timedelta(seconds=min(0.5 + nodes / 500, 3))
-
-
 def slow_nodes(cluster: Cluster, answers: Mapping[str, object]) -> list[str]:
     """Return the nodes that have not answered in time although their agents listen. Those are worth asking
     again, while a dead node would only cost its time limit twice.
