@@ -29,6 +29,9 @@ from tests.support.take_here import after, take_here
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("network")]
 
+HARMLESS = ("read_file", "deleted_file", "deleted_folder", "nameless_file", "*lock")
+"""Otherwise P17 refuses the restore when one of these has changed, and any change beside a lock."""
+
 
 @pytest.fixture
 def network(engine: Engine, lasting: Path) -> Iterator[None]:
@@ -49,7 +52,9 @@ def start(engine: Engine, top: Path, kinds: Sequence[str], dice: Dice | None = N
     if dice:
         dice.shuffle(words)
     print(*words)
-    engine.job("mix", [sys.executable, job.__file__, top, *words], cwd=top)
+    harmless = ":".join(f"{top}/{name}" for name in HARMLESS)
+    command = ["env", f"CW_HARMLESS_FILES={harmless}", sys.executable, job.__file__, top, *words]
+    engine.job("mix", command, cwd=top)
     said(engine, "ready")
 
 
