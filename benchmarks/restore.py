@@ -66,18 +66,24 @@ THREADS = min(8, len(os.sched_getaffinity(0)))
 Sample = dict[str, Any]
 
 
+def page_bytes(reader: TreeReader) -> dict[str, int]:
+    """Return the size of each stream of a tree's memory."""
+    reader.check()
+    names = [name for name in reader.streams if name.startswith(("pages/", "family/"))]
+    return {name: int(page_runs(reader.streams[name].extents)[0][:, 1].sum()) for name in names}
+
+
 def limit(repository: Repository) -> Sample:
     """Seconds to read, decompress and hash each chunk of the job's memory once; and for the kernel to fill as
     many new pages.
     """
     (tree,) = repository.read_commit(repository.find("latest:ddp")).nodes
     reader = TreeReader(repository, tree.ref)
-    reader.check()
-    names = [name for name in reader.streams if name.startswith(("pages/", "family/"))]
-    size = sum(int(page_runs(reader.streams[name].extents)[0][:, 1].sum()) for name in names)
+    sizes = page_bytes(reader)
+    size = sum(sizes.values())
     with new_memory(size) as (memory, start):
         begin = time.monotonic()
-        reader.restore_pages(dict.fromkeys(names, PlainSink()), threads=THREADS)
+        reader.restore_pages(dict.fromkeys(sizes, PlainSink()), threads=THREADS)
         decoded = time.monotonic()
         fill(memory, start, size, THREADS)
         end = time.monotonic()

@@ -10,6 +10,7 @@ from importlib import import_module
 from statistics import median
 
 from benchmarks import downtime
+from benchmarks.downtime.limit import filling_seconds
 from benchmarks.downtime.spans import SCRIPT, TRAININGS, Round, Scheduler, Span, Training
 from benchmarks.report import Report, Row, against, at_most, options_of
 from tests.support.lab.caches import AWS
@@ -42,12 +43,17 @@ def measure(report: Report, label: str, scheduler: Scheduler, training: Training
     for _ in range(rounds):
         for side, results in ("ours", ours), ("peer", peer):
             results.append(scheduler.run_round(training, is_protected=results is ours))
-            for name, span in results[-1]._asdict().items():
+            for name in GOALS:
+                span = getattr(results[-1], name)
                 print(f"{label}, {name}, {side}: {span.seconds():.2f} s: {_phases([span])}", file=sys.stderr)
                 report.samples.append({"job": label, "span": name, "side": side, "phases": span.phases})
+    size = max(result.saved_bytes for result in ours)
+    filling = min(filling_seconds(size) for _ in range(3))
     for name, most in GOALS.items():
         spans = [[getattr(result, name) for result in results] for results in (ours, peer)]
         report.rows += _rows(f"{label}, {name}", spans[0], spans[1], most)
+        least = median(span.seconds("scheduler") for span in spans[0]) + filling
+        report.add(Row("  physical limit", least, "s", notes=f"with {size / 1e9:.1f} GB of new pages"))
     beside = median(result.death.seconds() - result.death.seconds("engine") for result in ours)
     report.add(at_most("  all but the restore", beside, unit="s", most=AFTER_DEATH_SECONDS))
 

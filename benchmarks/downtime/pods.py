@@ -25,6 +25,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from benchmarks.downtime.limit import saved_bytes
 from benchmarks.downtime.operations import add_operation
 from benchmarks.downtime.spans import CACHE_SIZE, MEGABITS, SCRIPT, JobEvents, Round, Span, Training
 from benchmarks.shaped_link import inside, store_behind_link
@@ -157,9 +158,11 @@ class PodRound:
         notice = self._preempt(first)
 
         self._forget_master()
+        size = 0
         if self._is_protected:  # as under Slurm, whose queue is long enough for that
             job = self._job()
             until("the save is durable", lambda: self._repository.list_snapshots(job))
+            size = saved_bytes(self._repository, job)
         new = self._watch.wait_for_new(notice.ends_at - notice.seconds(), len(first))
         self._team.kubectl(
             "delete", "jobs", *(f"urgent-{node_of(pod)}" for pod in first), "--cascade=foreground"
@@ -169,7 +172,7 @@ class PodRound:
         restart = self._add_return(Span(max(self._watch.wait("bound", new))), new)
 
         self._open(NODES)
-        return Round(notice, restart, self._lose_node(self._stepping()))
+        return Round(notice, restart, self._lose_node(self._stepping()), size)
 
     def _open(self, nodes: Sequence[str]) -> None:
         self._cluster.kubectl("label", "--overwrite", "node", *nodes, f"{_OPEN}=yes")

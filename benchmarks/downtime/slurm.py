@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 
+from benchmarks.downtime.limit import saved_bytes
 from benchmarks.downtime.operations import add_operation
 from benchmarks.downtime.spans import CACHE_SIZE, MEGABITS, SCRIPT, JobEvents, Round, Span, Training
 from benchmarks.shaped_link import inside, store_behind_link
@@ -79,7 +80,7 @@ class SlurmRounds:
         self._add_return(death, job, training, events, is_protected)
         site.lab.rejoin(dead_node)
         site.slurm.clear_spool(dead_node)
-        return Round(notice, restart, death)
+        return Round(notice, restart, death, saved_bytes(self._repository, step) if is_protected else 0)
 
     def _first_node(self, job: str) -> str:
         return node_lists.parse(self._site.slurm.facts(job)["NodeList"])[0]

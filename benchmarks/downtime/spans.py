@@ -60,6 +60,8 @@ class Round(NamedTuple):
     notice: Span
     restart: Span
     death: Span
+    saved_bytes: int
+    """The job's memory in its snapshot; 0 for the peer."""
 
 
 class Scheduler(Protocol):
@@ -109,7 +111,9 @@ class JobEvents:
         span.until(begun + training.start_seconds, "script", "job").until(started.at, "launch", "scheduler")
         ready = self.wait(begun, "ready", training.ranks)
         assert ready.step, "the job has not found its checkpoint"
-        span.until(ready.at, "imports and checkpoint", "job")
+        span.until(self.wait(begun, "downloading", training.ranks).at, "imports and model", "job")
+        span.until(self.wait(begun, "downloaded", training.ranks).at, "download", "job")
+        span.until(ready.at, "load", "job")
         return span.until(self.wait(begun, "step").at, "step", "job")
 
     def add_resumed_step(self, span: Span, allocated_at: float) -> Span:

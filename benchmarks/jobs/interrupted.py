@@ -47,6 +47,7 @@ class OwnCheckpoint:
 
     def download(self, folder, is_needed=lambda _: True):
         """Return whether there is one."""
+        tell("downloading")
         listed = self.client.list_objects_v2(Bucket=self.bucket, Prefix=self.prefix).get("Contents", [])
         names = list(filter(is_needed, (entry["Key"].removeprefix(self.prefix) for entry in listed)))
 
@@ -54,7 +55,9 @@ class OwnCheckpoint:
             self.client.download_file(self.bucket, self.prefix + name, f"{folder}/{name}")
 
         with ThreadPoolExecutor(4) as pool:
-            return bool(list(pool.map(get, names)))
+            list(pool.map(get, names))
+        tell("downloaded")
+        return bool(names)
 
     def upload(self, folder):
         def put(path):
