@@ -168,7 +168,7 @@ def test_monitors(leaks: bool, nvml: Path, monkeypatch: pytest.MonkeyPatch) -> N
     titles = ["a child and a thread that poll NVML", "nvidia-smi as a child"]
     titles += ["wandb's monitor"] * WITH_WANDB.exists()
     expected = {name for title in titles for name in steps_of(title, *DISTURBED[1:])}
-    options = ("--only=monitor", "--python", WITH_WANDB)
+    options = ["--only=monitor", *["--python", WITH_WANDB] * WITH_WANDB.exists()]
     if leaks:
         monkeypatch.setenv("FAKE_NVML_LEAKS", "1")
         assert failed("", *options).keys() == expected
