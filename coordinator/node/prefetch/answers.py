@@ -49,9 +49,11 @@ def start(node: str, settings: Settings, question: PrefetchQuestion) -> NoAnswer
 
 def drop(node: str, settings: Settings, question: PrefetchName) -> NoAnswer:
     dropped = _dropped.get(question["token"])
-    if dropped:
-        dropped.set()
-    (_entry(node, settings, question).folder / WANTED).unlink(missing_ok=True)
+    # The woken thread removes the entry under this lock. It would give up if the flag vanished meanwhile.
+    with NodeCache.of(node, settings).locked():
+        if dropped:
+            dropped.set()
+        (_entry(node, settings, question).folder / WANTED).unlink(missing_ok=True)
     return {}
 
 

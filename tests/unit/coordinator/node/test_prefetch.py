@@ -140,3 +140,28 @@ def test_the_agent_removes_the_packs_when_told_and_those_of_its_predecessor(node
     node.fetch()
     answers.remove_leftovers("n1", node.settings)
     assert not node.cache.entries()
+
+
+def test_the_packs_go_although_their_flag_is_removed_at_the_same_time(node, monkeypatch):
+    monkeypatch.setattr(answers, "run_program", lambda *_: node.fetch())
+    answers.start("n1", node.settings, node.question(1 << 30))
+    eventually("it has fetched", node.packs)
+    has_listed = threading.Event()
+    is_unlinked = threading.Event()
+    unlink = os.unlink
+
+    def racing_unlink(path, *, dir_fd=None):
+        if dir_fd is not None:  # by rmtree
+            has_listed.set()
+            is_unlinked.wait(5)
+        elif str(path).endswith("/wanted"):
+            has_listed.wait(0.3)
+            try:
+                return unlink(path)
+            finally:
+                is_unlinked.set()
+        return unlink(path, dir_fd=dir_fd)
+
+    monkeypatch.setattr(os, "unlink", racing_unlink)
+    answers.drop("n1", node.settings, {"job": "train", "token": "1"})
+    eventually("they are gone", lambda: not node.cache.entries(), 10)
