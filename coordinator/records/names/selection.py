@@ -132,7 +132,7 @@ def snapshot_of(job: NamedJob, repository: Repository, token: str = "", *, may_g
         matches = _matching(commits, token)
     wanted = f"{job.name}@{token or 'latest'}"
     if not matches and token in ("", "latest"):
-        raise no_snapshot(job)
+        raise no_snapshot(job, repository)
     if not matches:
         error = SnapshotNotFoundError(token=wanted)
         error.fix = f"`cw-snapshot list {typed_name(job)}` shows those that exist."
@@ -143,16 +143,31 @@ def snapshot_of(job: NamedJob, repository: Repository, token: str = "", *, may_g
     return matches[0]
 
 
-def no_snapshot(job: NamedJob) -> CwError:
+def no_snapshot(job: NamedJob, repository: Repository) -> CwError:
     error = SnapshotNotFoundError(token=f"{job.name}@latest")
     error.message = f"Job {job.name} has no snapshot."
-    if job.earlier:
+    handed_on = _id_with_later_snapshots(job, repository) if job.has_ended else ""
+    if handed_on:
+        error.fix = (
+            f"a later job has gone on with its work; `cw-snapshot list {handed_on}` shows its snapshots."
+        )
+    elif job.earlier:
         error.fix = f"`cw-snapshot list {typed_name(job)}` shows those of earlier jobs of that name."
     elif job.has_ended:
         error.fix = "start it from the top: it has ended before its first one, or they were deleted."
     else:
         error.fix = f"wait for its first one, or run `cw-snapshot take {typed_name(job)}`."
     return error
+
+
+def _id_with_later_snapshots(job: NamedJob, repository: Repository) -> str:
+    """Return an id of the job under which a job that has resumed it has snapshots; empty if there is none."""
+    for part in job.parts:
+        commits, _ = repository.read_commits(repository.list_snapshots(part.id))
+        later = (commit for commit in commits if commit.created.timestamp() > part.since)
+        if any(owner_of_commit(commit) == job.owner and not is_of(job, commit) for commit in later):
+            return part.id
+    return ""
 
 
 def _matching(commits: Sequence[Commit], token: str) -> list[Commit]:

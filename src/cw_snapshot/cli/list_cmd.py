@@ -217,7 +217,7 @@ def list_command(context: CommandContext, job: str | None) -> int:
     if job is not None and not (commits or damaged or drafts):
         from cw_snapshot.coordinator.records.names.selection import no_snapshot
 
-        raise no_snapshot(named) if named else SnapshotNotFoundError(token=f"latest:{job}")
+        raise no_snapshot(named, repository) if named else SnapshotNotFoundError(token=f"latest:{job}")
     now = datetime.now(UTC)
     ordered = in_order_with_cached(commits, drafts)
     commits = timeline(ordered)

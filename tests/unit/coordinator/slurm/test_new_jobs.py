@@ -10,12 +10,16 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
+from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.operations.commits.record_copy import add_record_copy
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
 from cw_snapshot.coordinator.records.commands import digests_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.names.parsing import SlurmName
+from cw_snapshot.coordinator.records.names.resolver import resolve_slurm
+from cw_snapshot.coordinator.records.names.selection import snapshot_of
 from cw_snapshot.coordinator.records.slurm import step_variables
 from cw_snapshot.coordinator.records.slurm.record_parts import (
     RequeueCause,
@@ -35,6 +39,7 @@ from cw_snapshot.coordinator.slurm.runner.adoption import new_step
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 from cw_snapshot.storage.catalog.bad_marks import mark_bad
 from cw_snapshot.storage.catalog.pins import pin
+from cw_snapshot.storage.errors import SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import NodeManifest
 from tests.support.requeued_step import RequeuedStep
 from tests.support.saved_job import RESUMES, WEEK, SavedJob
@@ -389,6 +394,17 @@ def test_a_successor_that_a_backup_lacks_gets_its_record_and_its_claim(ended, st
         assert "job 9 has the same work" in ended.submit(10, "7@latest")
         ended.end(9)
     assert ended.submit(11, "9").startswith(STARTS + own.snapshot)
+
+
+def test_a_job_whose_snapshots_its_successors_have_replaced_leads_to_those(ended):
+    ended.resume(9, "7")
+    ended.snapshot(9)
+    repository = open_repository(ended.settings)
+    for commit in ended.first, ended.last:
+        repository.backend.delete(commit.ref.name)
+    with pytest.raises(SnapshotNotFoundError) as caught:
+        snapshot_of(resolve_slurm(SlurmName(7), ended.documents), repository)
+    assert f"`cw-snapshot list {STEP_ID}`" in caught.value.fix
 
 
 # -- going back -------------------------------------------------------------------------
