@@ -38,7 +38,7 @@ def wait_until_empty(
 
 def _awaited(cluster: Cluster, nodes: Sequence[str], *, asks_slurm: bool) -> str:
     """Return what keeps the nodes from counting as empty; "" if nothing does."""
-    advice = "`cw-snapshot cluster status` says why a policy does not move one"
+    advice = "no unprotected job is moved, and `cw-snapshot cluster status` says why another stays"
     try:
         queue = slurm_queue.active_jobs(f"--nodelist={compress(nodes)}") if asks_slurm else []
     except SlurmRefusedError as error:

@@ -45,8 +45,6 @@ class StatusFacts:
         """By snapshot id: when its take began, in seconds since 1970. The time in the snapshot's commit is
         later, because that is written after the upload.
         """
-        self.slurm_jobs: dict[str, str] = {}
-        """By our job's id, the Slurm job that its label names."""
 
         # The policy runners.
         self.has_local_runner = runner_is_active(settings.state_dir)

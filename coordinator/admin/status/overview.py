@@ -180,13 +180,13 @@ def _slurm_fleet(facts: StatusFacts, now: float) -> FleetView | None:
     statuses = [
         JobSnapshotStatus(
             _take_status(job),
-            facts.slurm_jobs[job.id],
+            job.slurm_job,
             facts.owners[job.id],
             bool(job.stats.policy),
             job.nodes,
         )
         for job in facts.jobs.values()
-        if job.may_run and facts.slurm_jobs.get(job.id)
+        if job.may_run and job.slurm_job
     ]
     silent = {name for name, node in facts.nodes.items() if not node.answers}
     return view_of(facts.slurm, statuses, now, silent, has_runner=facts.has_leader)

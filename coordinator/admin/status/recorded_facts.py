@@ -162,7 +162,7 @@ def _read_job_record(facts: StatusFacts, job_records: JobRecords, job: JobOvervi
     job.incarnation = int(record.incarnation)
     job.restored_from = str(record.restored_from)
     facts.owners[job.id] = owner_of(record)
-    facts.slurm_jobs[job.id] = record.labels.get(JOB_LABEL, "")
+    job.slurm_job = record.labels.get(JOB_LABEL, "")
     facts.redactor.arguments(record.command)  # to learn the secrets that other texts may repeat
     job.command = program_of(record.command)
     job.labels = " ".join(

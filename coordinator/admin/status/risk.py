@@ -90,6 +90,8 @@ class JobOverview:
     nodes: list[str] = field(default_factory=list)
     command: str = ""
     labels: str = ""
+    slurm_job: str = ""
+    """The Slurm job that it runs in, as squeue names it."""
     same_step: str = ""
     """For a running job with --same-step: "ready", or why not."""
     mirror: str = ""

@@ -35,8 +35,8 @@ _STALE_RECORD_SECONDS = 300.0
 """For how long a job's record may still name the nodes that it has left."""
 _RETRY_AT_DEADLINE = timedelta(minutes=1)
 _LIMIT_FIXES = {
-    "cool-down": "wait, or shorten `migrate.cool_down`",
-    "out-of-moves": "wait, or raise `migrate.per_hour`",
+    "cool-down": "wait, drain the node with `--deadline`, or shorten `migrate.cool_down`",
+    "out-of-moves": "wait, drain the node with `--deadline`, or raise `migrate.per_hour`",
     "slow-again": "see `cw-snapshot links`",
 }
 """An unchanged job can't be migrated by hand."""

@@ -54,5 +54,5 @@ def test_the_policy_files_of_the_pilot_are_valid() -> None:
 def test_the_alerts_of_the_pilot_exist() -> None:
     rules = (PROJECT / "deploy/prometheus-alerts.yaml").read_text()
     named = {name for page in PILOT for name in re.findall(r"`((?:[A-Z][a-z]+){2,})`", page.read_text())}
-    schedulers_terms = {"BeginTime", "GraceTime", "JobFileAppend", "RolledBack"}
+    schedulers_terms = {"GraceTime", "JobFileAppend", "KillWait", "MaxBatchRequeue", "RolledBack"}
     assert named - set(re.findall(r"alert: (\w+)", rules)) == schedulers_terms

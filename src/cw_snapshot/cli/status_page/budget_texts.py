@@ -63,7 +63,7 @@ def observing_lines(fleet: FleetView | None, report: FleetReport) -> Iterator[st
     needs = report.needs
     if needs:
         yield (
-            f"The observed jobs hold {size_text(needs.memory)}. Without compression, they would need "
+            f"The observed jobs hold up to {size_text(needs.memory)}. Without compression, they would need "
             f"{size_text(needs.storage)} of storage, {size_text(needs.bandwidth)}/s of bandwidth, and a "
             f"grace time of {needs.grace_seconds} s"
         )
@@ -71,5 +71,6 @@ def observing_lines(fleet: FleetView | None, report: FleetReport) -> Iterator[st
     if counted:
         yield (
             f"Since {utc_text(counted.since)} UTC, preemptions and failures have interrupted "
-            f"{count_text(counted.jobs, 'job')}, after {counted.gpu_seconds / 3600:,.1f} GPU-hours of work"
+            f"{count_text(counted.jobs, 'observed job')}, "
+            f"after {counted.gpu_seconds / 3600:,.1f} GPU-hours of work"
         )

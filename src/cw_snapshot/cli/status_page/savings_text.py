@@ -21,5 +21,6 @@ def method_lines(baseline: RestartBaseline) -> list[str]:
         f"{span_text(baseline.checkpoint_seconds)} and to restart in {span_text(baseline.restart_seconds)}.",
         "A failure would then cost that restart and half an interval, or all the job's work if that is less.",
         "The saving is the difference, times the job's GPUs or nodes.",
-        "Migrations are not counted, and neither are the pauses for snapshots or checkpoints.",
+        "Each resume counts as a failure, also after a preemption, a drain or the job's end.",
+        "Live migrations are not counted, and neither are the pauses for snapshots or checkpoints.",
     ]

@@ -7,7 +7,7 @@ by the fix that they need.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import TypedDict
 
@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import Risk, RiskLevel
 from cw_snapshot.coordinator.policy.fleet.reasons import SHORT_GRACE_FIX
 from cw_snapshot.coordinator.policy.fleet.view import FleetView, FleetViewJson
+from cw_snapshot.coordinator.records.slurm.job_record import number_in_id
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 
 _NAMED_JOBS = 5
@@ -113,9 +114,9 @@ def print_overview(overview: StatusOverview) -> None:
         _print_lines(["", "The newest setbacks of the last 24 h; `cluster savings` counts all:", *lines])
     if overview.nodes:
         click.echo()
-        rows = _node_rows(overview.nodes, names_jobs=True)
+        rows = _node_rows(overview, names_jobs=True)
         if len(rows) > _MOST_ROWS:
-            rows = _node_rows(overview.nodes, names_jobs=False)
+            rows = _node_rows(overview, names_jobs=False)
         print_table(("NODES", "STATE", "USE"), rows[:_MOST_ROWS])
         _print_rest(len(rows), "groups of nodes")
         answering = sum(node.answers or bool(node.other_version) for node in overview.nodes)
@@ -202,24 +203,29 @@ def _outage_lines(outage: OutageReport, now: float) -> Iterator[str]:
         yield f"    {outage.command}"
 
 
-def _node_rows(nodes: list[NodeOverview], *, names_jobs: bool) -> list[tuple[str, str, str]]:
+def _node_rows(overview: StatusOverview, *, names_jobs: bool) -> list[tuple[str, str, str]]:
     """Return a row for each group of nodes that are alike, so that thousands fit on a screen.
     Nodes that don't answer come first.
     """
     groups: dict[tuple[str, str], list[str]] = {}
-    for node in sorted(nodes, key=lambda node: node.answers):
-        groups.setdefault((node.condition.word, _use(node, names_jobs=names_jobs)), []).append(node.name)
+    slurm_jobs = {risk.job.id: risk.job.slurm_job for risk in overview.jobs}
+    for node in sorted(overview.nodes, key=lambda node: node.answers):
+        use = _use(node, slurm_jobs, names_jobs=names_jobs)
+        groups.setdefault((node.condition.word, use), []).append(node.name)
     return [(compress(names), state, use) for (state, use), names in groups.items()]
 
 
-def _use(node: NodeOverview, *, names_jobs: bool) -> str:
+def _use(node: NodeOverview, slurm_jobs: Mapping[str, str], *, names_jobs: bool) -> str:
+    """:param slurm_jobs: by the id of each of our jobs, the Slurm job that it runs in."""
+    ours = {slurm_jobs.get(job) for job in node.jobs}
+    others = [name for name in node.slurm_jobs if name not in ours]
     uses = []
-    if not names_jobs and (node.jobs or node.slurm_jobs):
+    if not names_jobs and (node.jobs or others):
         uses.append("in use")
-    elif node.jobs:
+    if names_jobs and node.jobs:
         uses.append(f"job {first_names(node.jobs, _NAMED_JOBS)}")
-    elif node.slurm_jobs:
-        uses.append(f"Slurm job {first_names(node.slurm_jobs, _NAMED_JOBS)}")
+    if names_jobs and others:
+        uses.append(f"Slurm job {first_names(others, _NAMED_JOBS)}")
     if node.drained:
         uses.append(f"drained: {node.drained}")
     if node.is_free_spare:
@@ -232,9 +238,11 @@ def _job_row(risk: Risk) -> tuple[str, ...]:
     at_risk = "unknown" if job.may_run else "-"
     if risk.loss is not None:
         at_risk = span_text(risk.loss)
+    # A job that resumes another keeps its id, and an array's task has a number of its own.
+    is_renamed = job.slurm_job and str(number_in_id(job.id)) not in ("0", job.slurm_job)
     return (
         job.id,
-        job.state,
+        f"{job.state} as {job.slurm_job}" if is_renamed and job.may_run else job.state,
         compress(job.nodes) or "this machine",
         at_risk,
         "; ".join(risk.reasons) or "protected",

@@ -13,7 +13,9 @@ import pytest
 from cw_snapshot.cli.status_page.page import render
 from cw_snapshot.cli.status_page.terminal import print_overview
 from cw_snapshot.coordinator.admin.status import owners_jobs
+from cw_snapshot.coordinator.admin.status.outages import NodeOverview
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
+from cw_snapshot.coordinator.admin.status.risk import JobOverview, Risk, RiskLevel
 from cw_snapshot.coordinator.cluster.slurm_steps import StepLinks, StepSurvey
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
@@ -351,3 +353,17 @@ def test_only_a_jobs_own_files_in_a_private_tmp_count(tmp_path, monkeypatch):
     assert not private_tmp.has_private_files(1)
     (tmp_path / "1/root/tmp/pymp-1").mkdir()
     assert private_tmp.has_private_files(1)
+
+
+def test_the_status_names_all_jobs_of_a_node_and_the_number_of_a_resumed_one(capsys):
+    jobs = [
+        JobOverview("slurm-test-5.0", "running", nodes=["n1"], slurm_job="13"),
+        JobOverview("slurm-test-6.0", "running", nodes=["n1"], slurm_job="6"),
+    ]
+    node = NodeOverview("n1", jobs=[job.id for job in jobs], slurm_jobs=["4", "6", "13"])
+    risks = [Risk(job, RiskLevel.SAFE, []) for job in jobs]
+    print_overview(StatusOverview("admin1", "", 0, True, risks, [], nodes=[node]))
+    output = capsys.readouterr().out
+    assert "job slurm-test-5.0, slurm-test-6.0; Slurm job 4\n" in output
+    assert "slurm-test-5.0  running as 13" in output
+    assert "as 6" not in output
