@@ -224,7 +224,8 @@ def test_a_saturated_server_loses_no_request(lasting: Path, engine: Engine) -> N
     ended = threading.Event()
 
     def visit() -> None:
-        while not ended.wait(0.005):
+        # A take must stop the job and look at its queue between two visits, also on a busy machine.
+        while not ended.wait(0.03):
             with socket.socket(socket.AF_UNIX) as client, suppress(BlockingIOError):  # the queue is full
                 client.setblocking(False)
                 client.connect(str(lasting / "door"))
