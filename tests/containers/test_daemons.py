@@ -30,9 +30,10 @@ def folder() -> Iterator[Path]:
 def test_sockets_and_caches(engine: Engine, folder: Path, kind: str, request: pytest.FixtureRequest) -> None:
     runtime = request.getfixturevalue(kind)
     folder.chmod(0o777)
-    (folder / "lib/sss/mc").mkdir(parents=True)
-    (folder / "lib/sss/mc/passwd").write_bytes(b"x" * 8192)
-    volumes = f"{folder}:{folder}", f"{folder}/lib:/var/lib:ro"
+    lib = runtime.folder / "lib"  # not in the job's own folder, where a deleted file refuses the restore
+    (lib / "sss/mc").mkdir(parents=True)
+    (lib / "sss/mc/passwd").write_bytes(b"x" * 8192)
+    volumes = f"{folder}:{folder}", f"{lib}:/var/lib:ro"
     session = ["setsid", "-w"] if kind == "bubblewrap" else []
     old = start(runtime, [*session, "python3", "/jobs/evaluator.py", str(folder)], *volumes)
     code = """line = socket.socket(socket.AF_UNIX); line.connect("daemon")
@@ -48,7 +49,7 @@ cache[:1]"""
         with server.accept()[0]:
             engine.ok("take", "--pid", str(lookup.job_root(lookup.of_pid(old.pid))), "job")
     old.remove()
-    (folder / "lib/sss/mc/passwd").unlink()
+    (lib / "sss/mc/passwd").unlink()
     with collector(folder / "log") as log:
         engine.ok(*into(start(runtime, WAITS, *volumes)))
         assert ask(folder, "line.recv(1)") == "ConnectionResetError"
