@@ -69,7 +69,7 @@ class Batch(Pods):
             (place := self.folder / f"volume{number}").mkdir()
             lines.append(f"mount --bind {source} {place}")
             binds[place] = destination
-        lines.append(f'exec {shlex.join(front("apptainer --no-mount=tmp", self.folder, binds))} "$@"\n')
+        lines.append(f'exec {shlex.join(front("apptainer --pid --no-mount=tmp", self.folder, binds))} "$@"\n')
         program.write_text("\n".join(lines))
         program.chmod(0o755)
         return program
@@ -79,7 +79,7 @@ class Batch(Pods):
         changes = {
             "--nodes=9": f"--nodes={nodes}",
             "NNODES=8": "NNODES=2",
-            r"apptainer exec .*\.sif": str(self.container),
+            r"apptainer exec --pid .*\.sif": str(self.container),
         }
         if self.stay:
             changes["--on-signal"] = "--same-step " * self.same_step + "--stay --on-signal"
@@ -258,6 +258,8 @@ def test_torchrun_loses_no_step_in_a_death(make_batch, undisturbed_training):  #
 def test_a_notice_and_a_drain_of_the_first_node(make_batch, undisturbed):  # noqa: F811
     job = make_batch(4)
     job.submit(4)
+    for spare in "n3", "n4":  # one that first looks after the job's end waits for its start
+        job.wait_spare(spare)
     job.slurm.run("scancel", "--signal=28", str(job.number))
     job.until("it is requeued", lambda: job.slurm.state(job.number) == "PENDING")
     start_now(job.slurm, job.number)
