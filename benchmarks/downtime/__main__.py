@@ -52,7 +52,8 @@ def measure(report: Report, label: str, scheduler: Scheduler, training: Training
     for name, most in GOALS.items():
         spans = [[getattr(result, name) for result in results] for results in (ours, peer)]
         report.rows += _rows(f"{label}, {name}", spans[0], spans[1], most)
-        least = median(span.seconds("scheduler") for span in spans[0]) + filling
+        # The smaller share of the two sides, since a slow save lengthens Slurm's clean-up.
+        least = min(median(span.seconds("scheduler") for span in side) for side in spans) + filling
         report.add(Row("  physical limit", least, "s", notes=f"with {size / 1e9:.1f} GB of new pages"))
     beside = median(result.death.seconds() - result.death.seconds("engine") for result in ours)
     report.add(at_most("  all but the restore", beside, unit="s", most=AFTER_DEATH_SECONDS))
