@@ -83,8 +83,12 @@ def successors_snapshot(job: NamedJob, repository: Repository, last: Commit) -> 
 
     To resume `last` would discard that work, so a user must ask for that.
     """
-    commits, _ = repository.read_commits(repository.list_snapshots(last.job))
-    later = [commit for commit in commits if commit.created > last.created]
+    return _newest_of_successors(job, repository, last.job, last.created.timestamp())
+
+
+def _newest_of_successors(job: NamedJob, repository: Repository, id_: str, after: float) -> Commit | None:
+    commits, _ = repository.read_commits(repository.list_snapshots(id_))
+    later = [commit for commit in commits if commit.created.timestamp() > after]
     others = [commit for commit in later if owner_of_commit(commit) == job.owner and not is_of(job, commit)]
     return max(others, key=lambda commit: commit.created, default=None)
 
@@ -146,11 +150,10 @@ def snapshot_of(job: NamedJob, repository: Repository, token: str = "", *, may_g
 def no_snapshot(job: NamedJob, repository: Repository) -> CwError:
     error = SnapshotNotFoundError(token=f"{job.name}@latest")
     error.message = f"Job {job.name} has no snapshot."
-    handed_on = _id_with_later_snapshots(job, repository) if job.has_ended else ""
-    if handed_on:
-        error.fix = (
-            f"a later job has gone on with its work; `cw-snapshot list {handed_on}` shows its snapshots."
-        )
+    ended = job.parts if job.has_ended else ()
+    handed_on = (part.id for part in ended if _newest_of_successors(job, repository, part.id, part.since))
+    if id_ := next(handed_on, ""):
+        error.fix = f"a later job has gone on with its work; `cw-snapshot list {id_}` shows its snapshots."
     elif job.earlier:
         error.fix = f"`cw-snapshot list {typed_name(job)}` shows those of earlier jobs of that name."
     elif job.has_ended:
@@ -158,16 +161,6 @@ def no_snapshot(job: NamedJob, repository: Repository) -> CwError:
     else:
         error.fix = f"wait for its first one, or run `cw-snapshot take {typed_name(job)}`."
     return error
-
-
-def _id_with_later_snapshots(job: NamedJob, repository: Repository) -> str:
-    """Return an id of the job under which a job that has resumed it has snapshots; empty if there is none."""
-    for part in job.parts:
-        commits, _ = repository.read_commits(repository.list_snapshots(part.id))
-        later = (commit for commit in commits if commit.created.timestamp() > part.since)
-        if any(owner_of_commit(commit) == job.owner and not is_of(job, commit) for commit in later):
-            return part.id
-    return ""
 
 
 def _matching(commits: Sequence[Commit], token: str) -> list[Commit]:
