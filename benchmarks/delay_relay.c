@@ -11,22 +11,25 @@
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/ioctl.h>
+#include <sys/queue.h>
 #include <time.h>
 #include <unistd.h>
 
-#define SLOTS 256
+#define LARGEST_PACKET (66 << 10)
 #define SECOND 1000000000LL
 
-/* The packets that have come from one interface. */
-static struct queue {
-	size_t in, out;
-	struct packet {
-		int64_t due;
-		ssize_t size;
-		char bytes[66 << 10];
-	} slots[SLOTS];
-} queues[2];
+struct packet {
+	STAILQ_ENTRY(packet) next;
+	int64_t due;
+	size_t size;
+	char bytes[];
+};
+
+/* The packets that have come from one interface. Their number has no limit, which would be one of the rate too:
+ * the more connections share the link, the smaller their packets are. */
+static STAILQ_HEAD(queue, packet) queues[2] = { STAILQ_HEAD_INITIALIZER(queues[0]), STAILQ_HEAD_INITIALIZER(queues[1]) };
 
 static int64_t now(void)
 {
@@ -48,11 +51,41 @@ static int make_interface(const char *name)
 	return fd;
 }
 
+static void receive(int fd, struct queue *queue, int64_t delay)
+{
+	static char bytes[LARGEST_PACKET];
+
+	for (ssize_t size; (size = read(fd, bytes, sizeof(bytes))) > 0;) {
+		struct packet *packet = malloc(sizeof(*packet) + (size_t)size);
+
+		if (!packet)
+			err(1, "malloc");
+		*packet = (struct packet){ .due = now() + delay, .size = (size_t)size };
+		memcpy(packet->bytes, bytes, packet->size);
+		STAILQ_INSERT_TAIL(queue, packet, next);
+	}
+}
+
+/* Send the packets that are due, and return the time until the next one is. */
+static int64_t send_due(int fd, struct queue *queue)
+{
+	for (struct packet *packet; (packet = STAILQ_FIRST(queue)); free(packet)) {
+		int64_t left = packet->due - now();
+
+		if (left > 0)
+			return left;
+		STAILQ_REMOVE_HEAD(queue, next);
+		if (write(fd, packet->bytes, packet->size) < 0)
+			continue; /* that interface is not up yet */
+	}
+	return SECOND;
+}
+
 int main(int count, char **words)
 {
 	if (count != 4)
 		errx(2, "usage: delay_relay NAME NAME MICROSECONDS");
-	struct pollfd ends[2] = { { .fd = make_interface(words[1]) }, { .fd = make_interface(words[2]) } };
+	struct pollfd ends[2] = { { make_interface(words[1]), POLLIN, 0 }, { make_interface(words[2]), POLLIN, 0 } };
 	int64_t delay = atoll(words[3]) * 1000;
 
 	puts("ready");
@@ -61,27 +94,10 @@ int main(int count, char **words)
 		int64_t wait = SECOND - 1;
 
 		for (int end = 0; end < 2; end++) {
-			struct queue *queue = &queues[end];
+			receive(ends[end].fd, &queues[end], delay);
+			int64_t left = send_due(ends[!end].fd, &queues[end]);
 
-			for (; queue->in - queue->out < SLOTS; queue->in++) {
-				struct packet *packet = &queue->slots[queue->in % SLOTS];
-
-				if ((packet->size = read(ends[end].fd, packet->bytes, sizeof(packet->bytes))) < 0)
-					break;
-				packet->due = now() + delay;
-			}
-			for (; queue->out < queue->in; queue->out++) {
-				struct packet *packet = &queue->slots[queue->out % SLOTS];
-				int64_t left = packet->due - now();
-
-				if (left > 0) {
-					wait = left < wait ? left : wait;
-					break;
-				}
-				if (write(ends[!end].fd, packet->bytes, (size_t)packet->size) < 0)
-					continue; /* that interface is not up yet */
-			}
-			ends[end].events = queue->in - queue->out < SLOTS ? POLLIN : 0;
+			wait = left < wait ? left : wait;
 		}
 		ppoll(ends, 2, &(struct timespec){ .tv_nsec = wait }, NULL);
 	}

@@ -14,6 +14,7 @@ from cw_snapshot.lab import namespaces
 from tests.support.s3 import servers
 
 ROUND_TRIP_MS = 25
+_LARGEST_PACKET = 64 << 10
 
 
 @contextmanager
@@ -28,8 +29,11 @@ def inside(namespace: Path) -> Iterator[None]:
 
 
 def _set_up_end(interface: str, address: str, route: str, megabits: int, mtu: int) -> None:
-    up = [f"address add {address} dev {interface}", f"link set {interface} mtu {mtu} up"]
-    namespaces.batch([*up, f"route add {route} dev {interface} quickack 1"])
+    # A long queue, so that no packet is lost while the relay waits for a processor.
+    up = [f"address add {address} dev {interface}", f"link set {interface} mtu {mtu} txqueuelen 10000 up"]
+    namespaces.batch([*up, f"route add {route} dev {interface} quickack 1 congctl cubic"])
+    # Large packets, as on a fast link. Small ones keep the relay's processor busy, and BBR insists on them.
+    Path("/proc/sys/net/ipv4/tcp_min_tso_segs").write_text(str(_LARGEST_PACKET // mtu))
     if megabits:
         limit = f"qdisc replace dev {interface} root tbf rate {megabits}mbit burst 512kb latency 100ms"
         namespaces.run(["tc", *limit.split()])
