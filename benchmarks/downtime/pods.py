@@ -246,7 +246,7 @@ class PodRound:
 
     def _add_return(self, span: Span, new: Sequence[Any]) -> Span:
         if not self._is_protected:
-            return self._events.add_own_start(span, self._training)
+            return self._events.add_own_start(span, self._training, min(self._watch.wait("bound", new)))
         begun = span.ends_at
         self._events.wait(begun, "step")
         names = set(map(name_of, new))

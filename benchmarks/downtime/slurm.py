@@ -119,7 +119,7 @@ class SlurmRounds:
         self, span: Span, job: str, training: Training, events: JobEvents, is_protected: bool
     ) -> None:
         if not is_protected:
-            events.add_own_start(span, training)
+            events.add_own_start(span, training, span.ends_at)
             return
         begun = span.ends_at
         events.wait(begun, "step")

@@ -104,10 +104,13 @@ class JobEvents:
         span.until(self.wait(begun, "signalled").at, "signal", "scheduler")
         return span.until(self.wait(begun, "saved", training.ranks).at, "checkpoint", "job")
 
-    def add_own_start(self, span: Span, training: Training) -> Span:
-        """Add the phases of a job that starts again from its checkpoint, up to its first step."""
+    def add_own_start(self, span: Span, training: Training, first_placed_at: float) -> Span:
+        """Add the phases of a job that starts again from its checkpoint, up to its first step.
+
+        :param first_placed_at: when the first rank got its node. It may start before the last has one.
+        """
         begun = span.ends_at
-        started = self.wait(begun, "started", training.ranks)
+        started = self.wait(first_placed_at, "started", training.ranks)
         span.until(begun + training.start_seconds, "script", "job").until(started.at, "launch", "scheduler")
         ready = self.wait(begun, "ready", training.ranks)
         assert ready.step, "the job has not found its checkpoint"
