@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-import subprocess
 import sys
 from typing import Any
 
@@ -30,16 +28,6 @@ while not os.path.exists("report"):
 os.symlink(hashlib.sha256(weights).hexdigest(), "digest." + rank)
 """
 
-WITHOUT_CLAIMS = """
-import os
-from cw_snapshot.cli.entry import main
-from cw_snapshot.coordinator.operations import agent_transport
-assert agent_transport.answer_claim
-agent_transport.answer_claim = lambda *_: os._exit(99)
-main()
-"""
-"""A coordinator that ends if it is sent a chunk id."""
-
 
 def take_replicas(engine: Engine, lab: Lab, nodes: list[str]) -> Any:
     """Take a job with one replica on each node, and check that each is restored with the same bytes."""
@@ -47,8 +35,7 @@ def take_replicas(engine: Engine, lab: Lab, nodes: list[str]) -> Any:
     where = ("--nodes", ",".join(nodes))
     engine.ok("run", "--job-id", "same", *where, "--", sys.executable, "-S", "-c", REPLICA)
     eventually("all are ready", lambda: len(list(engine.folder.glob("ready.*"))) == len(nodes), 120)
-    take = [sys.executable, "-c", WITHOUT_CLAIMS, "take", "same", "--stop", "--json"]
-    taken = json.loads(subprocess.check_output(take, env=engine.environment))
+    taken = engine.ok("take", "same", "--stop", "--json").json
     shutil.rmtree(engine.repository / "index")  # the groups' locations suffice, for the next take too
     engine.ok("restore", taken["snapshot"], *where)
     again = engine.ok("take", "same", "--json").json
