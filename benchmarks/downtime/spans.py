@@ -28,7 +28,7 @@ class Training(NamedTuple):
 
 
 TRAININGS = (Training("small", 2), Training("large", 2), Training("fsdp", 2), Training("trainer", 1))
-"""Only the first was used for profiling."""
+"""The product was tuned only to the first."""
 
 
 class Phase(NamedTuple):
