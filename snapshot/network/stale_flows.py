@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from itertools import permutations
 
 from cw_snapshot.snapshot.kernel.net import conntrack, tcp_diag
 from cw_snapshot.snapshot.network import socket_peers
@@ -30,10 +31,13 @@ def _ends_of(sock: tcp_diag.TcpSocket) -> conntrack.Endpoints:
 def misleading_replies(
     tracked: Iterable[tuple[conntrack.Endpoints, conntrack.Endpoints]], record: RouteRecord
 ) -> list[conntrack.Endpoints]:
-    """Find this node's closed TCP connections whose conntrack entry leads elsewhere than their port is
+    """Find the conntrack entries that would lead a new TCP connection of this node elsewhere than its port is
     redirected to now, and return the ends of their replies.
 
-    :param tracked: the ends of each connection before NAT, and those of its replies.
+    If tracking began during a connection, its entry may have the server as the origin. A later connection
+    with the same ports then counts as that entry's reply, and is not redirected at all.
+
+    :param tracked: the ends of each entry in its two directions.
     """
     leads_to = {
         (redirect.address, redirect.port): redirect.to
@@ -41,22 +45,34 @@ def misleading_replies(
         if redirect.kind == "tcp"
     }
     replies = {}
-    for (local, local_port, remote, remote_port), reply in tracked:
-        flow = Flow("tcp", str(local), local_port, str(remote), remote_port)
-        tracked_target, *_ = reply
-        present_target = leads_to.get((flow.remote, flow.remote_port))
-        if flow.local in record.here and present_target not in (None, str(tracked_target)):
-            replies[flow] = reply
-    # An open connection may be another job's, and would break without its entry.
-    return [replies[flow] for flow in closed_flows(replies)]
+    for directions in tracked:
+        for request, reply in permutations(directions):
+            flow = _flow_of(request)
+            tracked_target, *_ = reply
+            present_target = leads_to.get((flow.remote, flow.remote_port))
+            if flow.local in record.here and present_target not in (None, str(tracked_target)):
+                replies[flow] = reply
+    # A connection in use may be another job's, and would break without its entry.
+    return [replies[flow] for flow in closed_flows(replies, _flows_in_use)]
 
 
-def closed_flows(flows: Iterable[Flow]) -> set[Flow]:
-    """Return those of the flows that no socket of our network namespace has."""
+def _flow_of(ends: conntrack.Endpoints) -> Flow:
+    local, local_port, remote, remote_port = ends
+    return Flow("tcp", str(local), local_port, str(remote), remote_port)
+
+
+def _flows_in_use() -> set[Flow]:
+    """Return the TCP connections that are past their handshake, and are held or have data to deliver."""
+    connected = tcp_diag.sockets(*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE_WAIT)
+    return {_flow_of(_ends_of(sock)) for sock in connected if sock.inode or sock.unacknowledged > 1}
+
+
+def closed_flows(flows: Iterable[Flow], list_open: Callable[[], set[Flow]] = socket_peers.flows) -> set[Flow]:
+    """Return those of the flows that are not open. By default, a socket in any state keeps its flow open."""
     closed = set(flows)
     for _ in range(3):  # a listing may skip a socket when others come and go
         if closed:
-            closed = closed - socket_peers.flows()
+            closed = closed - list_open()
     return closed
 
 

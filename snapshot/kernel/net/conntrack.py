@@ -112,11 +112,8 @@ def forget_leading_to(addresses: Collection[str], connections: Iterable[Endpoint
     if _tracked_count() == 0:
         return
     for ends in connections:
-        entry = attributes(_exchange(_GET, socket.IPPROTO_TCP, ends))
-        if not entry:
-            continue
-        reply_source, *_ = _ends(entry[_REPLY])
-        if str(reply_source) in addresses:
+        reply = _tracked_reply(socket.IPPROTO_TCP, ends)
+        if reply and str(reply[0]) in addresses:
             _exchange(_DELETE, socket.IPPROTO_TCP, ends)
 
 
@@ -187,12 +184,17 @@ def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
 
     :raises ConntrackError: the kernel refused the query.
     """
-    entry = attributes(_exchange(_GET, protocol, packets)) if _tracked_count() != 0 else {}
+    reply = _tracked_reply(protocol, packets) if _tracked_count() != 0 else None
+    return reply or reverse(packets)
+
+
+def _tracked_reply(protocol: int, packets: Endpoints) -> Endpoints | None:
+    entry = attributes(_exchange(_GET, protocol, packets))
     if not entry:
-        return reverse(packets)
+        return None
     original = _ends(entry[_ORIGINAL])
     reply = _ends(entry[_REPLY])
-    # If the remote end opened the connection, our packets are the entry's replies.
+    # If the first tracked packet came from the remote end, our packets are the entry's replies.
     return reply if original == packets else original
 
 
