@@ -152,7 +152,8 @@ def test_the_plan_of_a_restore_has_the_notes_of_its_run(engine, make_lab):
 def test_a_control_plane_uses_the_python_api(engine, make_lab, monkeypatch):
     lab = make_lab(nodes=4, nics=1)
     where = {"state_dir": engine.state, "repository": engine.repository, "cluster": lab.cluster_file}
-    monkeypatch.chdir(engine.folder)
+    (work := engine.folder / "work").mkdir()
+    monkeypatch.chdir(work)
     monkeypatch.delenv("OPENBLAS_NUM_THREADS", raising=False)
     command = ["sh", "-c", "echo limit=$OPENBLAS_NUM_THREADS >limit; exec sleep 1000"]
     assert cw.run(command, job_id="train", nodes=["n1", "n2"], labels={"a": "b"}, **where)["job"] == "train"
@@ -165,4 +166,4 @@ def test_a_control_plane_uses_the_python_api(engine, make_lab, monkeypatch):
     assert [(job.nodes, job.labels["a"]) for job in cw.jobs(**where)] == [(["n1", "n4"], "b")]
     cw.stop("train", **where)
     assert cw.jobs(**where) == []
-    assert (engine.folder / "limit").read_text() == "limit=\n", "the job has the caller's environment"
+    assert (work / "limit").read_text() == "limit=\n", "the job has the caller's environment"

@@ -19,8 +19,9 @@ pytestmark = [pytest.mark.lab, pytest.mark.root]
 def test_a_drill_has_nodes_of_its_own(engine: Engine, make_lab: MakeLab) -> None:
     lab = make_lab(nodes=2, nics=1)
     engine.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
-    words = ["run", "--job-id", "counter", "--nodes", "n1,n2", "--nproc-per-node", "1"]
-    engine.ok(*words, "--", sys.executable, "-u", "-c", COUNTER)
+    job = ["--job-id", "counter", "--nodes", "n1,n2", "--nproc-per-node", "1"]
+    command = ["--", sys.executable, "-u", "-c", COUNTER]
+    engine.ok("run", *job, *command)
     stores = [tree_store(lab.folder / "nodes" / f"n{n + 1}", n) for n in range(2)]
 
     def lines() -> list[list[str]]:
@@ -38,7 +39,7 @@ def test_a_drill_has_nodes_of_its_own(engine: Engine, make_lab: MakeLab) -> None
     ]
     assert drills == [("begin", None), ("end", "ok")]
     assert all(map(consecutive, lines()))
-    again = ["resume-or-run", "--job-id", "counter", "--nodes", "n1,n2", "--detach", "--json", "--", "false"]
+    again = ["resume-or-run", *job, "--detach", "--json", *command]
     refused = engine.run(*again)
     assert (refused.code, refused.json["code"]) == (3, "cluster-job-runs")
     engine.ok("stop", "counter")
