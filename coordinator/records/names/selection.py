@@ -151,9 +151,11 @@ def no_snapshot(job: NamedJob, repository: Repository) -> CwError:
     error = SnapshotNotFoundError(token=f"{job.name}@latest")
     error.message = f"Job {job.name} has no snapshot."
     ended = job.parts if job.has_ended else ()
-    handed_on = (part.id for part in ended if _newest_of_successors(job, repository, part.id, part.since))
-    if id_ := next(handed_on, ""):
-        error.fix = f"a later job has gone on with its work; `cw-snapshot list {id_}` shows its snapshots."
+    handed_on = [part.id for part in ended if _newest_of_successors(job, repository, part.id, part.since)]
+    if handed_on:
+        error.fix = (
+            f"a later job has gone on with its work; `cw-snapshot list {handed_on[0]}` shows its snapshots."
+        )
     elif job.earlier:
         error.fix = f"`cw-snapshot list {typed_name(job)}` shows those of earlier jobs of that name."
     elif job.has_ended:
